@@ -54,7 +54,9 @@ def unreachable_problem(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -
 
 def both_ways_problem(first: Gap, second: Gap, evidence: Evidence) -> Problem:
     """Return the problem for two nodes that cannot reach each other."""
-    gaps = [second, first]  # a gap has its peer's address, so this lists the address of `first.node` first
+    # Reverse the gaps, so that the addresses are in the same order as the names in the message. A gap holds
+    # the address of its peer, so `second` holds the address of `first.node`.
+    gaps = [second, first]
     both = f"{first.node} and {second.node}"
     symptom = ", and ".join(symptom_text([gap], evidence, peer=gap.peer) for gap in (first, second))
     symptom += probe_note(gaps, evidence)
@@ -66,7 +68,7 @@ def both_ways_problem(first: Gap, second: Gap, evidence: Evidence) -> Problem:
 def cut_off_problem(isolated: Sequence[str], gaps: Sequence[Gap], evidence: Evidence) -> Problem:
     """Return the problem for the nodes in `isolated`, which are cut off in both directions.
 
-    `gaps` are those in which other nodes fail to reach them.
+    `gaps` are the gaps from the other nodes to the isolated nodes.
     """
     names = join_few(isolated)
     message = (
@@ -80,7 +82,7 @@ def cut_off_problem(isolated: Sequence[str], gaps: Sequence[Gap], evidence: Evid
 
 
 def outgoing_blocked_problem(name: str, gaps: Sequence[Gap], evidence: Evidence) -> Problem:
-    """Return the problem for a node that cannot reach any peer, although others can reach those peers."""
+    """Return the problem for a node that cannot reach any peer, although those peers are reachable."""
     symptom = f"{symptom_text(gaps, evidence)}{probe_note(gaps, evidence)}"
     message = f"{name} cannot reach any other node on the cluster bus at {_join_addresses(gaps)}: {symptom}."
     hint = f"allow {name} to connect to TCP port {_join_ports(gaps)} on the other nodes; {evidence.rerun}"
@@ -116,10 +118,10 @@ def announced_address_problem(bus: BusView, gaps: Sequence[Gap], evidence: Evide
     address = gaps[0].address
     view = bus.views[name]
     node = bus.nodes[name]
-    # Omit the usual guess at the cause, because here the address is wrong.
+    # Omit the usual guess at the cause (`guess=False`), because this problem blames the address instead.
     symptom = symptom_text(gaps, evidence) + probe_note([gaps[0]], evidence, guess=False)
     origin = "that the other nodes have for it"
-    may_announce_ip = view.config.get("cluster-announce-ip") != ""  # also if CONFIG is refused
+    may_announce_ip = view.config.get("cluster-announce-ip") != ""  # also true if CONFIG is refused
     if node.announce and node.announce.host == address.host:
         origin = "announced in the topology"
     elif may_announce_ip:
@@ -132,7 +134,8 @@ def announced_address_problem(bus: BusView, gaps: Sequence[Gap], evidence: Evide
     hint = f"{advice}, and set 'announce' in the topology to match; {evidence.rerun}"
     commands: tuple[str, ...] = ()
     announced_only_in_config = view.config.get(ANNOUNCE_IP) == address.host and node.announce is None
-    # A loopback address is right only if the other nodes use one too. Containers do not.
+    # Advise announcing a loopback address only if the other nodes use loopback addresses too. Nodes in
+    # containers do not.
     others = (other for other in bus.views.values() if other is not view)
     others_use_loopback = all(is_loopback_address(other.me.ip or other.ip) for other in others)
     peers_can_use_ip = others_use_loopback or not is_loopback_address(view.ip)
@@ -146,11 +149,11 @@ def announced_address_problem(bus: BusView, gaps: Sequence[Gap], evidence: Evide
 
 
 def is_former_address(bus: BusView, gap: Gap) -> bool:
-    """Return whether a node is being dialed at an old address, and this run has sent no MEET to fix that.
+    """Return whether `gap.peer` is being dialed at an old address, and this run has sent no MEET to fix that.
 
-    Peers keep dialing the last address at which they heard from the node. The address that the node announces
-    never counts as old. If CONFIG is refused, the announced address is read from the node's own line in
-    CLUSTER NODES.
+    Other nodes keep dialing the last address at which they heard from the peer. The address that the peer
+    announces never counts as old. If CONFIG is refused, the announced address is read from the peer's own
+    line in CLUSTER NODES.
     """
     if gap.kind == "noaddr":
         # The noaddr flag means that a different node answered at the peer's address.
@@ -177,8 +180,9 @@ def moved_problem(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Prob
         )
     hint = f"run '{UP}' to give the nodes each other's new addresses"
     step = None
-    # A node that changed address must have restarted, which resets its counters. So any MEET that it has
-    # counted came after the change, as an attempt to reconnect it.
+    # Check whether a MEET has already failed to reconnect two moved nodes. A node that changed address must
+    # have restarted, and a restart resets its counters. So any MEET in those counters was run after the
+    # change, as an attempt to reconnect the node.
     between_moved = (gap for gap in tried if gap.node in names)
     despite_meet = [
         gap for gap in between_moved if gap.node in evidence.ran_meet or gap.peer in evidence.ran_meet
@@ -194,7 +198,7 @@ def moved_problem(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Prob
 def reconnected_problem(gaps: Sequence[Gap]) -> Problem:
     """Return the problem for nodes that failed and have reconnected.
 
-    Peers wait before they clear the fail flag of a node that owns slots, in case its replica takes over
+    If such a node owns slots, its peers wait before they clear its fail flag, in case its replica takes over
     (clearNodeFailureIfNeeded).
     """
     names = peers_of(gaps)
@@ -253,7 +257,10 @@ def is_established(gap: Gap, evidence: Evidence) -> bool:
 
 
 def symptom_text(gaps: Sequence[Gap], evidence: Evidence, peer: str = "") -> str:
-    """Return the clearest symptom of the gaps, and the command that showed it. `peer` replaces "it"."""
+    """Return the clearest symptom of the gaps, and the command that showed that symptom.
+
+    The text calls the unreachable peers "it" or "them", unless `peer` gives a name to use instead.
+    """
     kinds = [gap.kind for gap in gaps]
     kind = min(kinds, key=_CLEAREST_FIRST.index)
     clearest = [gap for gap in gaps if gap.kind == kind]
@@ -262,7 +269,7 @@ def symptom_text(gaps: Sequence[Gap], evidence: Evidence, peer: str = "") -> str
     names = join_few(nodes)
     peer = peer or it_or_them(peers)
     if kind == "handshake":
-        # For each gap whose node reports its links, whether the link is established.
+        # Whether each gap's link is established. Gaps whose node does not report its links are left out.
         link_states = [is_established(gap, evidence) for gap in clearest if gap.node in evidence.links]
         if link_states and not any(link_states):
             return f"CLUSTER LINKS on {names} shows no connection to {peer}"

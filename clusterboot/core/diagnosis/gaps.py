@@ -14,8 +14,8 @@ from clusterboot.core.nodes.ports import bus_has_tls
 from clusterboot.core.nodes.views import group_pairs
 from clusterboot.errors import Problem
 
-_MAX_GAPS = 2000  # maximum number of gaps that are explained individually
-MAX_PER_KIND = 5  # maximum number of problems of one kind; the rest are merged into one
+_MAX_GAPS = 2000  # maximum number of gaps that are passed to `_FALLBACK_RULES`
+MAX_PER_KIND = 5  # maximum number of problems of one kind that are reported individually
 
 Explanation = tuple[Problem, Iterable[Gap]]
 Rule = Callable[[BusView, Sequence[Gap], Evidence], Iterator[Explanation]]
@@ -33,7 +33,7 @@ def explain_gaps(bus: BusView, gaps: Iterable[Gap], evidence: Evidence) -> list[
                 problems.append(problem)
                 explained.update(group)
             unexplained = [gap for gap in unexplained if gap not in explained]
-        # The first of the remaining gaps are enough to show the cause.
+        # Limit the gaps that the fallback rules receive. A sample is enough to show the cause.
         unexplained = unexplained[:_MAX_GAPS]
     return problems
 
@@ -53,8 +53,8 @@ def _tls_on_one_side(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> I
 
 
 def _old_bus_port(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Iterator[Explanation]:
-    # The problem names every node that is on its old port, even a node without a gap, because links to such
-    # a node may work briefly after a MEET.
+    # The problem names every node that still listens on its old port, even if no gap leads to that node.
+    # Links to such a node may work briefly after a MEET.
     ports = bus_tls.old_ports(bus, evidence)
     if explained := [gap for gap in gaps if gap.peer in ports]:
         yield bus_tls.old_port_problem(bus, ports, evidence), explained
@@ -85,8 +85,8 @@ def _mapped_ports(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Iter
 def _other_source_address(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Iterator[Explanation]:
     if elsewhere := [gap for gap in gaps if wrong_address.unexpected_sources(bus, gap, evidence)]:
         peers = {gap.peer for gap in elsewhere}
-        # The hint sets cluster-announce-ip on all nodes, so it also covers gaps where this cause is
-        # possible but not certain.
+        # Count the ambiguous gaps as explained too. A wrong source address may be their cause, and the hint
+        # sets cluster-announce-ip on all nodes.
         unclear = {gap for gap in gaps if wrong_address.is_ambiguous(bus, gap, evidence)}
         involved = {gap for gap in gaps if gap.node in peers or gap.peer in peers}
         explained = unclear | involved
@@ -113,13 +113,13 @@ def _announced_address(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) ->
 def _network_split(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Iterator[Explanation]:
     """Explain gaps in both directions between two or more groups of at least two nodes each."""
     groups = [group for group in bus.groups() if len(group) > 1]
-    side = {}  # the index of each node's group
+    group_by_name = {}  # the index of each node's group
     for index, group in enumerate(groups):
         for name in group:
-            side[name] = index
-    inside = (gap for gap in gaps if gap.node in side and gap.peer in side)
-    across = [gap for gap in inside if side[gap.node] != side[gap.peer]]
-    directions = {(side[gap.node], side[gap.peer]) for gap in across}
+            group_by_name[name] = index
+    grouped = (gap for gap in gaps if gap.node in group_by_name and gap.peer in group_by_name)
+    across = [gap for gap in grouped if group_by_name[gap.node] != group_by_name[gap.peer]]
+    directions = {(group_by_name[gap.node], group_by_name[gap.peer]) for gap in across}
     blocked_both_ways = all((there, here) in directions for here, there in directions)
     if across and blocked_both_ways:
         yield gap_problems.split_problem(groups, evidence), across
@@ -132,7 +132,9 @@ def _cut_off_nodes(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Ite
     dialing = {gap.node for gap in gaps}
     unreached = {gap.peer for gap in gaps}
     suspects = [name for name in bus.names if name in dialing]
-    if not bus.capped:  # otherwise the gaps toward a node may have been omitted
+    # A suspect must also have a gap that leads to it. Skip this test if gaps were omitted, because that gap
+    # may be among them.
+    if not bus.capped:
         suspects = [name for name in suspects if name in unreached]
     isolated = [name for name in suspects if not bus.peers_seen_by(name) and not bus.is_seen(name)]
     if len(isolated) >= 3:
@@ -173,7 +175,10 @@ def _ambiguous_gaps(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> It
 
 
 def _unreachable_peers(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Iterator[Explanation]:
-    """Yield one problem per set of peers that the same nodes fail to reach in the same way, up to a limit."""
+    """Explain all remaining gaps. Peers share a problem if the same nodes fail to reach them in the same way.
+
+    After `MAX_PER_KIND` problems, one last problem covers the rest of the gaps.
+    """
 
     def signature(group: Sequence[Gap]) -> tuple[str | None, ...]:
         who = gap_problems.cannot_reach_phrase(bus, group)

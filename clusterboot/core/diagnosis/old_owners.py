@@ -1,9 +1,9 @@
 """Finds nodes that still list a lost member as the owner of slots that another node serves. Pure.
 
 A replica cannot forget its own primary. When that primary is lost, the replica starts replicating the node
-that took over. But if the lost primary has the higher epoch, the replica still lists it as the owner of the
-slots (clusterUpdateSlotsConfigWith). `up` does not fix this, because it removes a lost member only once the
-cluster is Ready.
+that took over. But if the lost primary has the higher epoch, the replica still lists the lost primary as the
+owner of the slots (clusterUpdateSlotsConfigWith). `up` does not fix this, because `up` removes a lost member
+only once the cluster is Ready.
 """
 
 from __future__ import annotations
@@ -33,7 +33,10 @@ def old_owner_problems(findings: Findings) -> Iterator[Problem]:
 
 
 def _reporters_by_lost_id(findings: Findings) -> dict[str, list[str]]:
-    """Return the nodes that list a lost member with slots that are served, and that can forget it."""
+    """Return, for each lost member's ID, the nodes that should be told to forget that member.
+
+    Such a node lists the lost member as the owner of slots, although other nodes serve all of those slots.
+    """
     views = findings.usable_views
     member_ids = findings.judge.names
     reporters: dict[str, list[str]] = {}
@@ -42,8 +45,8 @@ def _reporters_by_lost_id(findings: Findings) -> dict[str, list[str]]:
             continue
         view = views[name]
         for peer in view.peers:
-            # Consider only members that are waiting to be forgotten. Any other ID outside the topology is an
-            # unlisted node, which may have keys and may come back.
+            # Consider only members that are waiting to be forgotten. Skip every other ID outside the
+            # topology, because it belongs to an unlisted node that may have keys and may come back.
             if peer.id in member_ids or peer.id in health.unlisted:
                 continue
             if not peer.slots or peer.healthy:

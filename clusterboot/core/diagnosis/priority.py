@@ -20,7 +20,7 @@ def prioritize(problems: Iterable[Problem]) -> tuple[Problem, ...]:
 
     - While keys are in danger, only the problems about that danger give advice.
     - While a server is down, the other problems offer no commands to paste, except for `up`.
-    - While there is a refusal, `up` does nothing, so a hint to run it says to correct the refusal first.
+    - While there is a refusal, `up` does nothing. So a hint to run `up` says to correct the refusal first.
     """
     distinct_problems = dict.fromkeys(problems)  # unlike a set, this keeps their order
     by_rank = group_pairs((_rank(problem), problem) for problem in distinct_problems)
@@ -38,7 +38,7 @@ def prioritize(problems: Iterable[Problem]) -> tuple[Problem, ...]:
 
 
 def is_hidden(hides: AbstractSet[object], problem: Problem) -> bool:
-    """Whether another problem's `hides` covers `problem`."""
+    """Whether `problem` is hidden by `hides`, which comes from the `hides` field of other problems."""
     # An entry in `hides` is a code, an exit status, or a (code, node) pair.
     ways_to_name = {problem.code, problem.exit, (problem.code, problem.node)}
     return not hides.isdisjoint(ways_to_name)
@@ -56,7 +56,10 @@ def _rank(problem: Problem) -> Urgency:
 
 
 def _defer_advice(top_rank: Urgency, problem: Problem, *, refused: bool) -> Problem:
-    """Return a problem as it should appear below the first problem, whose urgency is `top_rank`."""
+    """Return `problem` with its advice removed or postponed, if a more urgent problem must be fixed first.
+
+    `top_rank` is the urgency of the most urgent problem. `refused` is true if any problem is a refusal.
+    """
     harmless = _rank(problem) is Urgency.WARNING and not problem.commands
     may_endanger_keys = top_rank is Urgency.KEYS_IN_DANGER and not harmless
     too_early = top_rank is Urgency.SERVER_STEP and any(command != UP for command in problem.commands)

@@ -1,4 +1,4 @@
-"""The reasons why a cluster is not Ready that a single look can show. Pure.
+"""Finds the reasons why a cluster is not Ready, using only a single look at the nodes. Pure.
 
 The rules report what is wrong with the nodes, and omit the consequences of known causes. `diagnose` finds
 more causes after further queries to the nodes.
@@ -23,7 +23,8 @@ from clusterboot.errors import Exit, Kind, Lasting, Problem, Urgency, not_ready
 
 _UP_HINT = f"run '{UP}' to make the missing changes"
 _GOSSIP_HINT = "gossip may still be spreading; check again in a moment"
-# The hint for servers before Redis 7. They do not count CLUSTER FORGET calls, so that cause is possible.
+# The hint for servers before Redis 7. They keep no statistics on CLUSTER FORGET, so it cannot be ruled out as
+# the cause.
 _FORGET_HINT = (
     "gossip may still be spreading, and after CLUSTER FORGET a node rejects the forgotten node for 60 s. "
     f"Wait a minute and run '{UP}' again"
@@ -34,8 +35,8 @@ symptom = partial(not_ready, urgency=Urgency.SYMPTOM)
 class Findings(NamedTuple):
     """The result of a look: the `verdict` that `judge` reached on the `views`, and the known `causes`.
 
-    Each cause is a problem about a node that is unreachable or has the same ID as another server. Whatever
-    its peers report about such a node is just a consequence, and is not shown.
+    Each cause is a problem about a node that is unreachable or has the same ID as another server. What other
+    nodes report about such a node is just a consequence, and is not shown.
     """
 
     verdict: Verdict
@@ -74,7 +75,7 @@ class Facts:
     def __init__(self, findings: Findings, explained: Explained | None) -> None:
         """Take a look's findings and the missing links that are already `explained`.
 
-        By default, those are the links of the nodes that have a problem in `findings.causes`.
+        If `explained` is None, a link counts as explained if either end has a problem in `findings.causes`.
         """
         verdict, judge, views, causes = findings
         # Ignore what a node reported before it became unreachable. Keep a node that shares its ID with
@@ -89,7 +90,8 @@ class Facts:
         self.unserved = _unserved_slots(verdict, judge, views)
         # A major version of 0 means that the version is unknown.
         self.before_redis_7 = any(0 < view.version.major < 7 for view in self.views.values())
-        # Nodes whose own CLUSTER NODES line differs from the plan. Peers may merely be repeating that line.
+        # Nodes whose own CLUSTER NODES line differs from the plan. If a peer lists such a node wrongly too,
+        # the peer may merely be repeating that line.
         self.off_plan = {name: views[name].me for name, health in self.nodes.items() if name in health.stale}
         # The nodes in `off_plan` that are planned as replicas and do not replicate their primary yet.
         planned_primary = judge.target.primary_of
@@ -97,7 +99,7 @@ class Facts:
         self.pending_replicas = {name: planned_primary[name] for name in slotless if name in planned_primary}
 
     def is_pending(self, name: str) -> bool:
-        """Whether a node only needs to start replicating its primary, or to be given unassigned slots."""
+        """Whether a node in `off_plan` is only waiting to become a replica or to get unassigned slots."""
         me = self.off_plan[name]
         target = self.judge.target
         # A replica that has lost its primary is expected to take over, so treat it like a primary that is
@@ -120,7 +122,7 @@ def with_reasons(verdict: Verdict, judge: Judge, views: Views, away: Mapping[str
 
 
 def find_symptoms(findings: Findings, explained: Explained | None = None) -> Iterator[Problem]:
-    """Yield what is wrong with the nodes, except for out-of-sync replicas, which `replicas` explains."""
+    """Yield what is wrong with the nodes. Out-of-sync replicas are left to the `replicas` module."""
     facts = Facts(findings, explained)
     for rule in _RULES:
         yield from rule(facts)
@@ -129,8 +131,8 @@ def find_symptoms(findings: Findings, explained: Explained | None = None) -> Ite
 def memory_problems(judge: Judge, views: Views) -> Iterator[Problem]:
     """Yield a problem if any nodes reject writes because their memory is full.
 
-    `Judge` does not check for full memory, because `up` must not wait for it to clear. Instead, `up` has to
-    continue so that it can move slots off such nodes.
+    `Judge` does not check for full memory, because `up` must not wait for memory to become free. Instead,
+    `up` has to continue so that it can move slots off such nodes.
     """
     full = [name for name, view in views.items() if is_full(view)]
     if full and not judge.mesh_only:
@@ -158,7 +160,7 @@ def with_memory_problems(verdict: Verdict, judge: Judge, views: Views) -> Verdic
 def missing_slots_problem(slots: Slots, hint: str, commands: tuple[str, ...] = ()) -> Problem:
     """Return the problem for slots that no node serves."""
     details = slots.phrase
-    includes_count = details.endswith(")")  # as a long list of ranges does
+    includes_count = details.endswith(")")  # the phrase for many ranges ends with a count in parentheses
     if not includes_count:
         details += f" ({len(slots)} of 16384)"
     message = f"no node serves {details}."
@@ -171,7 +173,7 @@ def _unserved_slots(verdict: Verdict, judge: Judge, views: Views) -> Slots:
         return NO_SLOTS
     unserved = judge.target.slots - verdict.covered
     if unserved and any(health.unlisted for health in verdict.nodes.values()):
-        # An unlisted member may be serving them.
+        # Leave out the slots that a healthy member outside the topology owns, because it may be serving them.
         unserved -= union(peer.slots for peer in views.lines if peer.healthy and peer.id not in judge.names)
     return unserved
 
@@ -216,7 +218,7 @@ def _cannot_save_problem(names: Sequence[str], message: str) -> Problem:
 
 
 def _link_and_role_problems(facts: Facts) -> Iterator[Problem]:
-    """Yield, for each node, the peers that it does not see or that it lists with the wrong role or slots."""
+    """Yield problems for each node that does not see a peer, or that lists a wrong role or wrong slots."""
     off_plan = facts.off_plan
     repeating_line_ids = _repeating_line_ids(facts)
     for name, health in facts.nodes.items():
@@ -224,7 +226,8 @@ def _link_and_role_problems(facts: Facts) -> Iterator[Problem]:
         stale = list(health.stale)
         if name in stale and facts.is_pending(name):
             stale.remove(name)
-        # A line that only repeats what a peer says about itself is that peer's problem.
+        # If this node only repeats what a peer says about itself, do not blame this node. The wrong line is
+        # that peer's problem.
         some_peer_is_off_plan = any(other != name and other in off_plan for other in stale)
         if some_peer_is_off_plan:
             lines = (line for line in facts.views[name].peers if id(line) in repeating_line_ids)
@@ -269,7 +272,7 @@ def _disputed_owners(facts: Facts) -> Iterator[Problem]:
 def _link_problems(facts: Facts, name: str, health: NodeHealth) -> Iterator[Problem]:
     explained = facts.explained
     unseen: Sequence[str] = health.unseen
-    # Filter only if anything is explained, because 1,000 fresh nodes would mean checking a million links.
+    # Skip the filter if nothing is explained. With 1,000 fresh nodes, it would check a million links.
     if explained.nodes or explained.pairs:
         unseen = [other for other in unseen if not explained(name, other)]
     if unseen:
@@ -277,7 +280,8 @@ def _link_problems(facts: Facts, name: str, health: NodeHealth) -> Iterator[Prob
         message = f"{name} does not see {join_few(unseen)}."
         hint = _FORGET_HINT if facts.before_redis_7 else _GOSSIP_HINT
         yield symptom("not-seen", message, node=name, peer=peer, hint=hint)
-    # If a node is unseen, the handshake is most likely with that node and needs no separate report.
+    # Report a handshake only if this node sees all its peers. Otherwise the handshake is most likely with an
+    # unseen peer, and needs no separate report.
     if health.handshakes and not health.unseen:
         in_explained_pair = any(name in pair for pair in explained.pairs)
         if not in_explained_pair:
@@ -346,7 +350,7 @@ def _too_few_replicas(facts: Facts) -> Iterator[Problem]:
 def _cluster_down(facts: Facts) -> Iterator[Problem]:
     """Yield a problem for nodes that report the cluster as down although all slots are served."""
     failing = [name for name in facts.nodes if not facts.views[name].state_ok]
-    # By default, a server reports cluster_state:fail as long as any slot is not served.
+    # Skip this if slots are unserved. By default, servers then report cluster_state:fail as a consequence.
     if failing and not (facts.judge.mesh_only or facts.unserved):
         all_fail = len(failing) > 1 and len(failing) == len(facts.nodes)
         names = f"all {len(failing)} nodes" if all_fail else join_few(failing)

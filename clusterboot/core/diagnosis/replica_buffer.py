@@ -22,17 +22,20 @@ _REPLICA_LIMITS = re.compile(r"(?:slave|replica) (?P<hard>\d{1,19}) (?P<soft>\d{
 # removing the limit. The primary could then run out of memory while it holds the only copy of a key.
 _GROWTH_FACTOR = 4
 _MIN_MEGABYTES = 1024
-_IDLE_KILOBYTES_PER_SECOND = 50  # more than polling causes
+# A primary counts as idle if it receives less than this. Polling alone stays below this rate.
+_IDLE_KILOBYTES_PER_SECOND = 50
 
 
 class BufferStats(NamedTuple):
     """One reading of a primary's output buffer limit for replicas, and of the related counters.
 
     `limit` is the larger of the hard and soft limits in bytes: 0 for no limit, None if CONFIG is refused.
-    `syncs` counts the full syncs since the server started. `disconnections` counts the clients of any kind
-    that it has disconnected at their limit, and is None on servers without that counter.
-    `idle` means that clients are sending it next to nothing. `abandoned` counts the requests for a full sync
-    that replicas gave up before it began, which Redis 8 leaves out of `syncs`.
+    `syncs` counts the full syncs since the server started.
+    `disconnections` counts the clients of any kind that were disconnected for reaching their buffer limit. It
+    is None on servers without that counter.
+    `idle` means that clients are sending the primary almost nothing.
+    `abandoned` counts the full syncs that a replica requested, but gave up on before they began. Redis 8
+    leaves these out of `syncs`.
     """
 
     primary: str
@@ -57,7 +60,8 @@ class BufferStats(NamedTuple):
         psync_line = stats.get("cmdstat_psync", "")  # such as "calls=3,usec=90,failed_calls=0"
         psync_stats = dict(re.findall(r"(\w+)=(\d+)", psync_line))
         requests = to_int(psync_stats.get("calls", "")) - to_int(psync_stats.get("failed_calls", ""))
-        # With a separate channel for the RDB file, a full sync takes a second PSYNC.
+        # Allow two PSYNC calls per full sync, because a sync with a separate channel for the RDB file takes
+        # two. Calls that neither a full nor a partial sync accounts for count as abandoned.
         max_served_requests = partial_syncs + 2 * syncs
         abandoned = max(0, requests - max_served_requests)
         return cls(
@@ -72,7 +76,7 @@ class BufferStats(NamedTuple):
     @property
     def may_overflow(self) -> bool:
         """Whether the limit could be the reason why syncs start over."""
-        # None means unknown, so only 0 rules it out.
+        # A limit or a counter of None is unknown, so only 0 rules out an overflow.
         return self.limit != 0 and self.disconnections != 0 and not self.idle
 
 
@@ -82,7 +86,7 @@ def has_overflowed(before: BufferStats, after: BufferStats) -> bool:
     The disconnection counter alone is not enough, because it also counts subscribers that hit their limit.
     """
     disconnected = (after.disconnections or 0) > (before.disconnections or 0)
-    started_over = after.syncs > max(1, before.syncs)  # the first sync is no repeat
+    started_over = after.syncs > max(1, before.syncs)  # the very first sync does not count as starting over
     is_unlimited = after.limit == 0
     return disconnected and started_over and not is_unlimited
 
@@ -97,7 +101,7 @@ def overflow_problem(replica: str, before: BufferStats, after: BufferStats) -> P
         f"on {primary}, so the sync starts over (sync_full and {_COUNTER} are rising in INFO stats)."
     )
     remedy = raise_limit_remedy(after)
-    # Not UNTIL_FIXED, because a sync succeeds as soon as clients write less.
+    # Use NETWORK rather than UNTIL_FIXED, because a sync succeeds as soon as clients write less.
     return not_ready("replica-out-of-sync", message, replica, primary, **remedy, lasting=Lasting.NETWORK)
 
 
@@ -117,8 +121,8 @@ def raise_limit_remedy(buffer: BufferStats) -> Remedy:
 def overflow_remark(buffer: BufferStats, replicas: int) -> str:
     """Return a remark if a primary's counters suggest that the buffer has overflowed in earlier syncs.
 
-    This covers syncs that start over too rarely to be caught between two readings. `replicas` is the
-    number of its connected replicas. Returns "" if there is nothing to remark.
+    This covers syncs that start over too rarely to be caught between two readings. `replicas` is the number
+    of replicas that are connected to the primary. Returns "" if there is nothing to remark.
     """
     # Each replica needs one full sync, and one extra sync is not unusual.
     usual_syncs = max(1, replicas) + 1

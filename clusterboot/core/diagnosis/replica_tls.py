@@ -27,7 +27,7 @@ def setting_problems(replica: View, primary: View, views: Views, evidence: Evide
     right_port = peer_port(primary, tls=uses_tls)
     wrong_port = peer_port(primary, tls=not uses_tls)
     dials_wrong_port = dialed_port == wrong_port and dialed_port != right_port
-    # The port is 0 if the primary has only a TLS port.
+    # A replica dials port 0 if it wants the plaintext port of a primary that has only a TLS port.
     dials_absent_plaintext_port = has_tls_port and dialed_port == 0
     port_is_stale = dials_wrong_port or (uses_tls and dials_absent_plaintext_port)
     bus_chooses_plaintext = syncs_by_tls_cluster(replica) and not bus_has_tls(replica)
@@ -42,7 +42,7 @@ def setting_problems(replica: View, primary: View, views: Views, evidence: Evide
         edit = f"add the TLS settings of {name} to its config file, including 'tls-replication {setting}'"
         remedy = _restart_remedy(name, edit, views, evidence)
     elif not uses_tls and has_tls_port and dialed_port in (0, wrong_port):
-        # It dials either the absent plaintext port (0) or the TLS port.
+        # The replica dials either the absent plaintext port (0) or the TLS port.
         detail = f"It has 'tls-replication no', but {primary.name} expects TLS"
         # Primaries need the setting too, because a failover turns them into replicas.
         edit = "add 'tls-replication yes' to all config files"
@@ -62,13 +62,16 @@ def setting_problems(replica: View, primary: View, views: Views, evidence: Evide
 
 
 def _restart_remedy(name: str, edit: str, views: Views, evidence: Evidence) -> Remedy:
-    """Only a restart makes Valkey dial another port, because it ignores a repeated CLUSTER REPLICATE."""
+    """Return the remedy that makes the config change `edit` and then restarts a Valkey replica.
+
+    Only a restart makes Valkey dial another port, because Valkey ignores a repeated CLUSTER REPLICATE.
+    """
     steps = join_steps(edit, save_and_stop_step([name], views.values()), f"start {name} with its data")
     return {"server_steps": steps, "hint": evidence.rerun.removeprefix("then ")}
 
 
 def certificate_problems(replica: View, primary: View, evidence: Evidence) -> Iterator[Problem]:
-    """Yield a problem if the certificates explain why a replica does not get as far as its login."""
+    """Yield a problem if the certificates explain why a replica fails before it can log in to its primary."""
     if replica.config.get("tls-replication") != "yes":
         return
     primary_settings = evidence.tls_settings.get(primary.name, {})

@@ -35,7 +35,8 @@ _LOAD_STEP = (
 _UNCOMPARED_STEP = (
     "the sync may delete keys that only {name} has, so run SAVE on it and copy its data directory now"
 )
-# The maximum uptime, in seconds, of a server that crashes on every sync and is restarted by its supervisor.
+# A replica with less uptime than this many seconds, plus its primary's sync delay, may be in a crash loop: it
+# crashes on every sync, and its supervisor restarts it.
 _CRASH_LOOP_SECONDS = 10
 
 
@@ -48,11 +49,13 @@ def sync_problems(findings: Findings, evidence: Evidence, nodes: Collection[Node
         problem = _first_problem(replica)
         primary_view = replica.primary_view
         # A sync cannot finish while another server has the primary's ID, and cannot start while the primary
-        # is unable to save. Both are reported as problems of the primary.
+        # is unable to save. Both are reported as problems of the primary, so the replica's problem is then
+        # shown only if it is transient.
         blocked = primary in cloned or (primary_view is not None and not primary_view.writable)
         has_more_keys = primary_view is not None and views[name].key_count > primary_view.key_count
         if has_more_keys and views[name].compare_error:
-            # All other advice leads to the sync.
+            # The replica may have keys that the primary lacks, so advise a backup first. All other advice
+            # leads to a sync, which would delete those keys.
             steps = join_steps(_UNCOMPARED_STEP.format(name=name), problem.server_steps or "")
             problem = problem._replace(server_steps=steps)
         if problem.transient or not blocked:
@@ -93,23 +96,24 @@ class _Replica:
         self.primary = primary or "its primary"  # the same, for messages
         self.primary_view = views.get(primary) if primary else None
         self.info = {**view.info, **evidence.replication.get(view.name, {})}
-        self.link = self.info.get("master_link_status", "unknown")  # to its primary: up, down, …
+        self.link = self.info.get("master_link_status", "unknown")  # the link to its primary: up, down, …
         address = Endpoint(self.info.get("master_host", ""), to_int(self.info.get("master_port", "")))
-        # The address at which it connects to its primary, or the primary's name if that address is unknown.
+        # The address that the replica dials, or the primary's name if that address is unknown.
         self.dialed = str(address) if address.host and address.port else self.primary
         primary_info = evidence.replication.get(self.primary, {})
-        # Its state according to its primary, or "" if the primary does not list it.
+        # The replica's state in the primary's INFO replication, or "" if the replica is not listed there.
         self.state = sync_state(view, primary_info, views)
         is_listed = bool(self.state)
-        # A primary lists only the replicas that it has accepted. If it lists this replica, the errors that it
-        # has counted came from another one.
+        # Blame the primary's login errors on this replica only if the primary does not list it. A primary
+        # lists only the replicas that it has accepted, so a listed replica did not cause those errors.
         refused = self.link == "down" and not is_listed
         self.auth_error = evidence.denied.get(self.primary, "") if refused else ""
-        # The start of a `detail`, to be followed by what the primary has rejected.
+        # The start of the `detail` text for `sync_problem`. The rule appends what the primary has rejected.
         self.rejected_prefix = (
             f". Its link to {self.dialed} is down (INFO replication), and {self.primary} has rejected"
         )
-        # Whether full syncs keep restarting. One initial sync per replica is normal, even in parallel.
+        # Syncs count as restarting only if there were more syncs than replicas. One initial sync per replica
+        # is normal, even if they all start at once.
         replica_count = to_int(primary_info.get("connected_slaves", ""))
         self.syncs_keep_restarting = evidence.syncs.get(self.primary, 0) > max(1, replica_count)
         self.buffers = evidence.buffers.get(self.primary)
@@ -119,7 +123,7 @@ class _Replica:
             earlier, later = self.buffers
             asked_for_sync = later.attempts > earlier.attempts
             self.overflow_remark = overflow_remark(later, replica_count)
-        self.accepted = is_listed or asked_for_sync  # whether it gets past the login
+        self.accepted = is_listed or asked_for_sync  # whether the replica gets past the login
 
     @property
     def latest_buffer(self) -> BufferStats | None:
@@ -245,7 +249,8 @@ def _syncs_fail(replica: _Replica) -> Iterator[Problem]:
     name = replica.name
     primary = replica.primary
     buffer = replica.latest_buffer
-    # On a server that does not count disconnections, only its log shows whether the limit is the cause.
+    # If the primary has no counter for disconnections, only its log shows whether the buffer limit is the
+    # cause. So point the user to that log.
     if buffer and buffer.disconnections is None and buffer.may_overflow:
         detail = ". Full syncs keep starting over and never finish (sync_full in INFO stats)"
         server_steps = (
@@ -260,7 +265,7 @@ def _syncs_fail(replica: _Replica) -> Iterator[Problem]:
 
 
 def _syncs_have_failed(replica: _Replica) -> Iterator[Problem]:
-    """Detect syncs that start over too rarely for `_syncs_fail`."""
+    """Detect syncs that start over, but too rarely for the rule `_syncs_fail` to notice."""
     evidence = replica.evidence
     primary = replica.primary
     info = replica.info
@@ -273,14 +278,15 @@ def _syncs_have_failed(replica: _Replica) -> Iterator[Problem]:
     is_waiting = info.get("master_sync_in_progress") != "1"
     extra_in_run = failed_syncs.extra_syncs(stats, replica.views, since=evidence.first_syncs.get(primary))
     extra_in_total = failed_syncs.extra_syncs(stats, replica.views)
-    # One extra sync is not unusual, so it counts only if the replica shows a trace of the failure.
+    # One extra sync is not unusual. It counts as a failure only if the replica also shows signs of freezing.
     repeated_in_run = extra_in_run > 1
     is_retrying = is_waiting and extra_in_total > 0
     retries_after_freeze = False
     if is_retrying:
         was_seen_frozen = replica.name in evidence.frozen
         retries_after_freeze = was_seen_frozen or failed_syncs.has_frozen(info, delay)
-    # A connection that breaks once or twice leaves the same trace as a full disk.
+    # Require more than two extra syncs, because a connection that breaks once or twice leaves the same trace
+    # as a full disk.
     dropped_data = is_waiting and extra_in_total > 2 and failed_syncs.has_dropped_data(info)
     keeps_failing = (repeated_in_run or dropped_data) and not stats.may_overflow
     if retries_after_freeze or keeps_failing:
@@ -304,7 +310,8 @@ def _lacks_permission(replica: _Replica) -> Iterator[Problem]:
 
 def _cannot_log_in(replica: _Replica) -> Iterator[Problem]:
     if replica.auth_error:
-        # Set masterauth on all nodes. A primary with an old value could not replicate after a failover.
+        # Advise setting masterauth on all nodes. A primary with an old value could not replicate after a
+        # failover.
         remedy = masterauth_remedy(replica.views, replica.nodes)
         if replica.evidence.masteruser.get(replica.name):
             remedy = {"hint": f"set masterauth and masteruser on {replica.name}; {replica.evidence.rerun}"}
@@ -336,8 +343,8 @@ def _waits_for_sync(replica: _Replica) -> Iterator[Problem]:
     sooner = ""
     if delay:
         cause = f"delays each sync by {delay} s (repl-diskless-sync-delay)"
-        # Do not suggest an earlier sync if the replica is ahead of its primary, which may have come back with
-        # less data. The sync would delete the replica's newer writes.
+        # Do not suggest an earlier sync if the replica is ahead of its primary. The primary may have come
+        # back with less data, and the sync would delete the replica's newer writes.
         if primary_view and bytes_ahead(replica.view, primary_view) <= 0:
             sooner = f", or start it immediately with CONFIG SET repl-diskless-sync-delay 0 on {primary}"
     elif rejects_config:
@@ -357,20 +364,21 @@ def _waits_for_sync(replica: _Replica) -> Iterator[Problem]:
             "the extra options"
         )
     problem = problem.with_remarks(replica.overflow_remark)
-    # A delay as long as an hour means that the user has put full syncs on hold.
+    # Such a long delay means that the user has put full syncs on hold.
     if delay > HOLD_MIN_SECONDS:
         problem = _with_hold_advice(problem, replica.views)
     yield problem
 
 
 def _with_hold_advice(problem: Problem, views: Views) -> Problem:
-    """Return the problem with the advice of the warning about held syncs, if there is such a warning."""
+    """Return the problem with its advice replaced by the advice from `hold_warnings`, if there is any."""
     held = next(hold_warnings(views), None)
     if held is None:
         return problem
     problem = problem.with_hint(**held.remedy)
     problem = problem._replace(kind=held.kind, lasting=Lasting.UNTIL_FIXED)
-    # While the hold has to stay, other problems come first. Keys are compared once the cluster is up.
+    # If the hold cannot be released yet, rank this problem as a symptom, so that other problems are fixed
+    # first. The keys of replicas and primaries are compared once the cluster is up.
     if held.kind is not Kind.RELEASES_HOLD:
         problem = problem._replace(urgency=Urgency.SYMPTOM)
     return problem
@@ -411,8 +419,8 @@ _RULES: tuple[Callable[[_Replica], Iterator[Problem]], ...] = (
     _syncs_have_failed,
     _lacks_permission,
     _cannot_log_in,
-    # Must follow the two rules above, because a rejected replica reports a sync in progress until it has read
-    # the error.
+    # Must follow the two rules above. A rejected replica reports a sync in progress until it has read the
+    # primary's error reply.
     _sync_in_progress,
     _waits_for_sync,
     # Must precede `_connections_rejected`, because a failed TLS handshake may count as a rejected connection.
@@ -425,9 +433,9 @@ _RULES: tuple[Callable[[_Replica], Iterator[Problem]], ...] = (
 def sync_state(view: View, primary_info: Mapping[str, str], views: Views) -> str:
     """Return the state that a primary reports for an out-of-sync replica, or an empty string.
 
-    `primary_info` is the primary's INFO replication. It may list the replica at a different address, as
-    happens behind NAT. In that case, use the first replica line whose state is not online, provided that
-    there are at least as many such lines as out-of-sync replicas.
+    `primary_info` is the primary's INFO replication. The primary may list the replica at a different address,
+    as happens behind NAT. The result is then the first state in `primary_info` that is not "online". This
+    guess is made only if there are at least as many such states as the primary has out-of-sync replicas.
     """
     waiting_states = []
     for key, line in primary_info.items():
@@ -437,7 +445,7 @@ def sync_state(view: View, primary_info: Mapping[str, str], views: Views) -> str
             assignments = [field for field in line.split(",") if "=" in field]
             fields = dict(assignment.split("=", maxsplit=1) for assignment in assignments)
             state = fields.get("state", "")
-            # A replica reports the kind of port that it dials itself: with or without TLS.
+            # A replica reports its TLS port if it replicates over TLS, and otherwise its plaintext port.
             reported_port = dialed_port(caller=view, node=view, link="replication")
             same_port = to_int(fields.get("port", "")) in (view.me.port, reported_port)
             same_host = fields.get("ip") in (view.ip, view.me.ip)

@@ -11,11 +11,12 @@ from clusterboot.base.wording import milliseconds
 from clusterboot.core.nodes.views import group_pairs
 from clusterboot.errors import Problem, warning
 
-# A late reply takes at least this many seconds.
+# A reply counts as late only if it takes at least this many seconds.
 MIN_LATE_SECONDS = 0.05
-# It also takes at least this many times the usual response time.
+# A late reply must also take at least this many times the usual response time.
 LATE_RATIO = 10
-# A single late reply may be due to a fork or a lost packet, so it takes this many to call a node slow.
+# A node counts as slow after this many late replies. A single late reply may be due to a fork or a lost
+# packet.
 LATE_REPLIES = 3
 # The maximum number of nodes that get more samples. Sampling more in parallel would keep clusterboot busy.
 _MAX_SUSPECTS = 16
@@ -24,8 +25,9 @@ _MAX_SUSPECTS = 16
 class Timing(NamedTuple):
     """A node's timings, in seconds.
 
-    `replies` has the time of each sampled reply. `look` is the total time for all of the look's queries.
-    `slow_command` is set if its slow log has a recent command that took at least `MIN_LATE_SECONDS`.
+    `replies` has the time of each sampled reply. `look` is the total time that the node took to answer all
+    queries of one look at the cluster. `slow_command` is true if the node's slow log has a recent command
+    that took at least `MIN_LATE_SECONDS`.
     """
 
     replies: tuple[float, ...]
@@ -58,7 +60,8 @@ def usual_times(timings: Mapping[str, Timing]) -> dict[str, float]:
     def baseline(timing: Timing) -> float:
         if timing.zone in medians:
             return medians[timing.zone]
-        # The only node in a zone may simply be far away, so use its fastest reply as its baseline.
+        # The only node in a zone may simply be far away. So use its fastest reply as its baseline, unless
+        # the overall median is higher.
         if timing.zone and not timing.slow_command:
             return max(overall, min(timing.replies))
         return overall
@@ -74,8 +77,9 @@ def late_threshold(usual: float) -> float:
 def nodes_to_resample(timings: Mapping[str, Timing]) -> dict[str, float]:
     """Return the nodes that need more than one sample, each with its threshold for a late reply.
 
-    The first sample is taken right after the node has sent other replies, so it tends to fall between two
-    stalls. A node is therefore also a suspect if its slow log has a slow command, or if its look was slow.
+    A node is a suspect if its first sample was late. But that sample is taken right after the node has sent
+    other replies, so it tends to fall between two stalls. A node is therefore also a suspect if its slow log
+    has a slow command, or if its look was slow.
     """
     if len(timings) < 2:
         return {}
@@ -84,10 +88,11 @@ def nodes_to_resample(timings: Mapping[str, Timing]) -> dict[str, float]:
 
     def is_suspect(name: str) -> bool:
         timing = timings[name]
-        # This excludes a node that is just far away: even with TLS and login, a look takes fewer than
+        # A look counts as slow only if its extra time reaches both allowances below.
+        # The first allows for a node that is just far away. Even with TLS and login, a look takes fewer than
         # `LATE_RATIO` round trips.
         distance_allowance = late_threshold(timing.response)
-        # This excludes a busy machine, where all looks are slow and vary widely.
+        # The second allows for a busy machine, where all looks are slow and vary widely.
         load_allowance = 2 * usual_look
         threshold = max(distance_allowance, load_allowance)
         extra_seconds = timing.look - usual_look

@@ -21,17 +21,19 @@ from clusterboot.core.plan.placement import Placement
 from clusterboot.errors import Problem
 
 _MAX_CACHED_LINES = 100_000
-# If clusterboot cannot use a node for one of these causes, and no peer sees it either, it serves no clients.
+# A node is assumed to serve no clients if clusterboot cannot use it for one of these causes, and its peers do
+# not see it either.
 UNRESPONSIVE = Cause.SILENT | Cause.NOT_LISTENING
 
 
 class NodeHealth(NamedTuple):
     """What is wrong with one node. With the default values, nothing is.
 
-    `unseen` names the nodes that it does not see. `unlisted` holds the IDs that it lists but the topology
-    does not. `stale` names the nodes whose role, primary or slots it lists differently from the plan.
-    `handshakes` counts its lines in handshake state. `serves` and `in_sync` come from the node's own report;
-    `serves` is False if it rejects writes.
+    `unseen` names the nodes that this node does not see.
+    `unlisted` holds the IDs that this node lists but that are not in the topology.
+    `stale` names the nodes for which this node lists a role, primary or slots that differ from the plan.
+    `handshakes` counts this node's CLUSTER NODES lines that are in handshake state.
+    `serves` and `in_sync` come from the node's own report. `serves` is False if the node rejects writes.
     """
 
     unseen: tuple[str, ...] = ()
@@ -55,9 +57,9 @@ class NodeHealth(NamedTuple):
 class Verdict(NamedTuple):
     """Whether the cluster is Ready or at least a mesh, and what is wrong with each node.
 
-    `reasons` explain why it is not Ready, and are filled in by `diagnosis.reasons`. `links` counts the links
-    seen, out of `total_links` = N(N-1). `covered` holds the slots that have an owner, and `served` the slots
-    for which clients get replies (`served_slots`).
+    `reasons` explain why the cluster is not Ready, and are filled in by `diagnosis.reasons`. `links` counts
+    the links that nodes see, out of `total_links` = N(N-1). `covered` holds the slots that have an owner.
+    `served` holds the slots for which clients get replies (`served_slots`).
     """
 
     ready: bool
@@ -76,7 +78,7 @@ class Verdict(NamedTuple):
 
 
 def failed_slots(views: Views) -> Slots:
-    """Return the slots whose owners are flagged as failed by their peers, and that no other node serves."""
+    """Return the slots that only failed nodes own. A node has failed if its peers flag it as `fail`."""
     served = union(peer.slots for peer in views.lines if "fail" not in peer.flags)
     failed = union(peer.slots for peer in views.lines if "fail" in peer.flags)
     return failed - served
@@ -85,8 +87,10 @@ def failed_slots(views: Views) -> Slots:
 def served_slots(views: Views, nodes: Mapping[str, NodeHealth], away: Mapping[str, bool]) -> Slots | None:
     """Return the slots for which clients get replies, or None if that is uncertain.
 
-    It is uncertain if a node without a view may be serving clients, or if the nodes with views do not see
-    each other. `away` has the ID of each node that clusterboot cannot use. Its value is True if the cause is
+    The result is uncertain if a node without a view may be serving clients, if the nodes with views do not
+    see each other, or if a node serves only reads.
+
+    The keys of `away` are the IDs of the nodes that clusterboot cannot use. A value is True if the cause is
     in `UNRESPONSIVE`, which means that the node is silent or not listening.
     """
     served = union(view.me.slots for view in views.values() if view.state_ok)
@@ -117,7 +121,7 @@ def _some_view_is_unseen(views: Views, nodes: Mapping[str, NodeHealth]) -> bool:
 
 
 def served_suffix(served: Slots | None) -> str:
-    """Return the end of a headline, such as ", all slots served" or ", 5 slots not served". "" if unknown."""
+    """Return the end of a headline, such as ", all slots served", or "" if `served` is unknown."""
     if served is None:
         return ""
     if not served:
@@ -130,7 +134,11 @@ def served_suffix(served: Slots | None) -> str:
 
 
 class _PeerCheck(NamedTuple):
-    """A `Peer` compared with the target. `name` is None for an ID that is not in the topology."""
+    """The result of comparing a `Peer` with the target.
+
+    `name` is None for an ID that is not in the topology. `seen` means that the line is healthy. `agrees`
+    means that its role, primary and slots match the target. `fine` means that both are true.
+    """
 
     peer: Peer
     name: str | None
@@ -142,8 +150,8 @@ class _PeerCheck(NamedTuple):
 class Judge:
     """Compares views with a target, and caches the result for each `Peer`.
 
-    Equal lines share one `Peer` (see `parsing.parse_nodes`). In a mesh of N nodes, only about N peers are
-    compared, and the N² lines are merely looked up.
+    Equal CLUSTER NODES lines share one `Peer` object (see `parsing.parse_nodes`). A mesh of N nodes has N²
+    lines, but only about N distinct objects. Each object is compared once, and then found in the cache.
     """
 
     def __init__(
@@ -165,7 +173,7 @@ class Judge:
         self._gone = gone
         # Keyed by the id() of each `Peer`. The `_PeerCheck` keeps the `Peer` alive, so no id() is reused.
         self._lines: dict[int, _PeerCheck] = {}
-        # By node name: the lines that were compared last, and the result.
+        # For each node name, the lines that were compared most recently, and the result of that comparison.
         self._latest_peers: dict[str, tuple[Peer, ...]] = {}
         self._latest_health: dict[str, NodeHealth] = {}
 
@@ -183,7 +191,7 @@ class Judge:
     def _compare(self, view: View) -> NodeHealth:
         lines = self._lines
         if len(lines) > _MAX_CACHED_LINES:
-            # Limits memory use when lines change with every reply.
+            # Clear the cache to limit memory use. It keeps growing if the lines change with every reply.
             lines.clear()
         wrong: list[_PeerCheck] = []
         peers = view.peers

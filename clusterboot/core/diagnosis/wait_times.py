@@ -1,4 +1,4 @@
-"""How long to wait before concluding that the reasons for not being Ready will persist. Pure."""
+"""Decides how long to wait before concluding that a problem will not clear on its own. Pure."""
 
 from __future__ import annotations
 
@@ -7,15 +7,16 @@ from math import inf
 
 from clusterboot.errors import Exit, Lasting, Problem
 
-# For each kind of problem, how many seconds must pass without any change before it counts as persistent.
+# For each kind of problem, how many seconds it must stay unchanged before it counts as persistent.
 # For comparison, a replica retries its connection every second.
 _CONFIRM_SECONDS = {Lasting.NETWORK: 10.0, Lasting.UNTIL_FIXED: 2.0, Lasting.RISKS_KEYS: 0.0}
 
 
 def seconds_to_confirm_all(reasons: Iterable[Problem], meet_retry: float = 0.0) -> float:
-    """Return how many seconds without change show that all `reasons` persist, so that `up` can give up.
+    """Return how many seconds must pass without change before all `reasons` count as persistent.
 
-    Returns inf if any reason may still clear. `meet_retry` is the seconds until a lost MEET is sent again.
+    After that time, `up` can give up. Returns inf if any reason may still clear. `meet_retry` is the number
+    of seconds until a lost MEET is sent again.
     """
     seconds = dict(_CONFIRM_SECONDS)
     seconds[Lasting.NETWORK] += meet_retry
@@ -23,12 +24,12 @@ def seconds_to_confirm_all(reasons: Iterable[Problem], meet_retry: float = 0.0) 
 
 
 def seconds_to_confirm_any(reasons: Sequence[Problem]) -> float:
-    """Return how many seconds without change show that at least one of `reasons` persists.
+    """Return how many seconds must pass without change before at least one reason counts as persistent.
 
     After that time, the cluster will not become Ready on its own. Returns inf if every reason may clear.
     """
-    # A problem that normally needs `up` may still clear while a node is unreachable, because another node may
-    # take over from that node.
+    # A problem that needs `up` counts as persistent only if all nodes are reachable. While a node is
+    # unreachable, such a problem may still clear, because another node may take over.
     has_unreachable_node = any(reason.exit is Exit.NODE for reason in reasons)
     seconds = dict(_CONFIRM_SECONDS)
     if not has_unreachable_node:

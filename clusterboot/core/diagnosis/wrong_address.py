@@ -1,14 +1,16 @@
 """Explains gaps that are caused by a wrong address or by CLUSTER FORGET, rather than by a firewall. Pure.
 
 A node that learns of a peer through MEET dials the source address of the peer's packets, unless the peer
-announces an address (cluster_legacy.c, nodeIp2String). It uses the bus port that the peer announces
+announces an address (cluster_legacy.c, nodeIp2String). The node uses the bus port that the peer announces
 (clusterBuildMessageHdr).
 
-CLUSTER FORGET bans an ID for 60 s on the node that receives the command, which ignores gossip about that ID
+A node that receives CLUSTER FORGET bans the ID for 60 s, and ignores gossip about that ID during the ban
 (cluster_legacy.c, clusterBlacklistExists). A MEET still adds the banned node. However, Valkey and Redis 7.2
 and later send their bans in every ping, and receivers drop the node again (clusterProcessPingExtensions). So
-a banned node is either not listed by a peer that it sees, or listed and then dropped. Nothing else ever
-removes a known ID.
+a ban shows in one of two ways:
+
+- The banned node sees a peer, but that peer does not list the banned node.
+- A peer lists the banned node and then drops it. Nothing but a ban ever removes a known ID.
 """
 
 from __future__ import annotations
@@ -39,10 +41,11 @@ _ANNOUNCE_HINT = "make each node announce its address, both at runtime and in it
 def unexpected_sources(bus: BusView, gap: Gap, evidence: Evidence) -> set[str]:
     """Return the unexpected source addresses from which `gap.peer` connects to `gap.node`.
 
-    The node dials the peer back at such an address. That shows up as a handshake with the peer's port, at an
-    address that belongs to no other node. When both nodes share a host, the source is the address that the
-    peer dialed, or 127.0.0.1. The node then has a handshake with itself or, after a MEET, lists the peer's ID
-    at that address.
+    The node dials the peer back at such an address. The node then shows a handshake that has the peer's port,
+    but an address that belongs to no other node.
+
+    When both nodes share a host, the source is either 127.0.0.1 or the address that the peer dialed. The node
+    then has a handshake with itself. After a MEET, it may instead list the peer's ID at that source address.
     """
     if not _announces_no_ip(bus, gap.peer):
         return set()
@@ -70,7 +73,7 @@ def _announces_no_ip(bus: BusView, name: str) -> bool:
 
 
 def source_address_problem(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Problem:
-    """Return the problem for nodes that connect from an address other than the one they are known by."""
+    """Return the problem for nodes whose connections come from an unexpected source address."""
     names = peers_of(gaps)
     nodes = nodes_of(gaps)
     sources: set[str] = set()
@@ -86,7 +89,8 @@ def source_address_problem(bus: BusView, gaps: Sequence[Gap], evidence: Evidence
         peer=nodes[0],
         hint=f"{_ANNOUNCE_HINT}; {evidence.rerun}",
         commands=_announce_commands(bus),
-        # Any handshake is with the node itself, or with an address where nothing is listening.
+        # Hide "handshake" too. Any handshake is with the node itself, or with an address where nothing is
+        # listening, so it has the same cause.
         hides=frozenset({"state-fail", "not-seen", "roles-disagree", "handshake"}),
         lasting=Lasting.UNTIL_FIXED,
     )
@@ -95,7 +99,8 @@ def source_address_problem(bus: BusView, gaps: Sequence[Gap], evidence: Evidence
 def is_ambiguous(bus: BusView, gap: Gap, evidence: Evidence) -> bool:
     """Return whether a gap could be caused by either an unexpected source address or a firewall.
 
-    The node has dropped its handshake with the peer, so the address that it dialed is no longer visible.
+    The two causes look the same once the node has dropped its handshake with the peer, because the address
+    that the node dialed is no longer visible.
     """
     client_address = Endpoint(gap.address.host, bus.views[gap.peer].me.port)
     tried = client_address in evidence.handshakes.get(gap.node, ())
@@ -104,7 +109,7 @@ def is_ambiguous(bus: BusView, gap: Gap, evidence: Evidence) -> bool:
 
 
 def ambiguous_gap_problem(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Problem:
-    """Return the problem for nodes that cannot reach a peer, due to its source address or to a firewall."""
+    """Return the problem for a peer that is unreachable because of its source address or a firewall."""
     name = gaps[0].peer
     address = gaps[0].address
     nodes = [gap.node for gap in gaps]
@@ -125,15 +130,15 @@ def ambiguous_gap_problem(bus: BusView, gaps: Sequence[Gap], evidence: Evidence)
 def _announce_commands(bus: BusView) -> tuple[str, ...]:
     """Return the commands that make every node announce the address that MEET uses for it.
 
-    Every node needs cluster-announce-ip. If only some have it, they lose track of a peer without it as soon
-    as that peer sends its next ping (nodeUpdateAddressIfNeeded).
+    Every node needs cluster-announce-ip. If a peer lacks the setting, the nodes that have it lose track of
+    that peer as soon as the peer sends its next ping (nodeUpdateAddressIfNeeded).
     """
     names = (name for name in bus.names if _announces_no_ip(bus, name))
     return config_set_lines({name: {ANNOUNCE_IP: bus.bus_endpoint(name).host} for name in names})
 
 
 def is_port_mapped(bus: BusView, gap: Gap) -> bool:
-    """Return whether the peer gives other nodes its own port, but clusterboot reaches it on another port."""
+    """Return whether the peer announces the port that it listens on, but clusterboot uses another port."""
     node = bus.nodes[gap.peer]
     view = bus.views[gap.peer]
     announces_inner_port = _announces_own_port(view) and view.me.port != node.port
@@ -170,7 +175,7 @@ def mapped_port_problem(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -
 
 
 def real_bus_addresses(bus: BusView) -> Iterator[Endpoint]:
-    """Yield the real bus address of each node that announces a different port and cannot be reached."""
+    """Yield the real bus address of each unreachable node that announces a different bus port."""
     for name in peers_of(bus.gaps.values()):
         if address := _real_bus_address(bus, name):
             yield address
@@ -183,17 +188,18 @@ def has_wrong_bus_port(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) ->
     real = _real_bus_address(bus, name)
     if real is None or real.host != dialed.host or evidence.ports.get(real) != "open":
         return False
-    # The announced port may be in use for something else: a client port, or another node's bus port.
+    # Even if the announced port is open, it is wrong if handshakes there never finish, or if it is in use as
+    # a client port or as another node's bus port.
     in_use = [Endpoint(view.ip, bus.nodes[other].port) for other, view in bus.views.items()]
     in_use += [bus.bus_endpoint(other) for other in bus.names if other != name]
     return evidence.ports.get(dialed) != "open" or is_handshake_stuck(gaps, evidence) or dialed in in_use
 
 
 def _real_bus_address(bus: BusView, name: str) -> Endpoint | None:
-    """Return the real bus address of a node that announces a different port, or None if that may be intended.
+    """Return the real bus address of a node that announces a different bus port, otherwise None.
 
-    The difference may be intended, as with NAT, if the node also announces a different client port, or if the
-    topology has an `announce` for the node.
+    Also returns None if the difference may be intended, as with NAT. That is the case if the node also
+    announces a different client port, or if the topology has an `announce` for the node.
     """
     view = bus.views[name]
     announced_port = to_int(view.config.get(ANNOUNCE_BUS_PORT, ""))
@@ -248,7 +254,10 @@ def banned_nodes(bus: BusView, evidence: Evidence) -> dict[str, list[str]]:
 
 
 def _has_banned(bus: BusView, evidence: Evidence, node: str, peer: str) -> bool:
-    """Whether `node` has most likely banned `peer`, given that `peer` sees `node` but is not listed by it."""
+    """Whether `node` has most likely banned `peer`.
+
+    Call this only if `peer` sees `node`, but `node` does not list `peer`.
+    """
     if (node, peer) in evidence.healed:
         return False
     probe = evidence.ports.get(bus.bus_endpoint(peer))
@@ -267,7 +276,7 @@ def _has_banned(bus: BusView, evidence: Evidence, node: str, peer: str) -> bool:
 
 
 def forgotten_problem(bus: BusView, evidence: Evidence, peer: str, nodes: Sequence[str]) -> Problem:
-    """Return the problem for a `peer` that `nodes` reject, including the evidence."""
+    """Return the problem for a forgotten `peer` that is rejected by `nodes`."""
     dropping = [node for node in nodes if (node, peer) in evidence.dropped]
     all_are_dropping = dropping == list(nodes)
     if all_are_dropping:
@@ -279,8 +288,8 @@ def forgotten_problem(bus: BusView, evidence: Evidence, peer: str, nodes: Sequen
     address = bus.bus_endpoint(peer)
     if evidence.ports.get(address) == "open":
         symptom += f". From this machine, its bus port {address} accepts connections"
-    # commandstats does not show when FORGET was run, so the ban may have expired. It is certain only if the
-    # peer was seen being dropped again.
+    # Add a caveat unless a node was seen dropping the peer, which is the only proof of an active ban.
+    # commandstats does not show when FORGET was run, so the ban may have expired.
     caveat = "" if dropping else ". Alternatively, gossip about it may still be spreading"
     ran_forget = list(nodes)
     if not evidence.ran_forget.issuperset(nodes):
@@ -291,7 +300,8 @@ def forgotten_problem(bus: BusView, evidence: Evidence, peer: str, nodes: Sequen
     if remedy := _takeover_remedy(bus, peer):
         return problem.with_hint(**remedy)
     fallback = f"If the problem persists, open TCP port {address.port} on {peer} to {join_words(nodes)}"
-    # A forgotten node without slots does not matter to clients. If slots are unserved, report those first.
+    # If some slots are unserved and the forgotten node has no slots, rank this problem lower, so that the
+    # unserved slots are reported first. A forgotten node without slots does not matter to clients.
     partly_served = 0 < len(bus.views.served_slots) < SLOT_COUNT
     if partly_served and not bus.views[peer].me.slots:
         problem = problem._replace(urgency=Urgency.SYMPTOM)
@@ -299,7 +309,10 @@ def forgotten_problem(bus: BusView, evidence: Evidence, peer: str, nodes: Sequen
 
 
 def _takeover_remedy(bus: BusView, name: str) -> Remedy | None:
-    """Return the remedy that promotes a forgotten primary's replica, if all nodes know such a replica."""
+    """Return the remedy that promotes a replica of the forgotten primary `name`, or None.
+
+    The replica must be in sync, and all nodes must still list it.
+    """
     primary = bus.views[name]
     if not primary.me.slots:
         return None
@@ -307,7 +320,8 @@ def _takeover_remedy(bus: BusView, name: str) -> Remedy | None:
     for replica in views:
         in_sync = replica.me.primary_id == primary.id and replica.in_sync
         if in_sync and all(view.line_for(replica.id) for view in views):
-            # Clients may still be writing to the forgotten node, which will later sync from this replica.
+            # Put this replica's full syncs on hold first (`unheld`). Clients may still be writing to the
+            # forgotten node, which will later sync from this replica.
             advice = f"promote {replica.name}, which all nodes still know, to get the slots served right away"
             return promote_remedy([replica.name], unheld=unheld_nodes([replica]), advice=advice)
     return None
@@ -316,17 +330,18 @@ def _takeover_remedy(bus: BusView, name: str) -> Remedy | None:
 def reset_nodes(bus: BusView) -> dict[str, list[str]]:
     """Return the nodes that know no peers but that other nodes still list, grouped by the cause.
 
-    - The node started without peers in nodes.conf if it has received PINGs but has neither sent one nor taken
-      part in a MEET. A node that has known any peer since startup has sent a PING.
-    - The node was reset if it knows a higher epoch than its own, which it can only have learned from other
-      members. CLUSTER RESET SOFT keeps the ID and the epochs (clusterReset).
+    - If a node has received PINGs, but has neither sent a PING nor taken part in a MEET, it started without
+      peers in nodes.conf. A node that has known any peer since startup has sent a PING.
+    - If a node knows a higher epoch than its own, it was reset. It can only have learned that epoch from
+      other members, and CLUSTER RESET SOFT keeps the ID and the epochs (clusterReset).
 
     Returns nothing if this run has sent MEETs, because those make such nodes rejoin.
     """
     if bus.met:
         return {}
     views = [bus.views[name] for name in bus.names]
-    # Peers simply reconnect when such a node closes its links, so they never stop listing it.
+    # Look for nodes that know no peers, but that members still list. Members never stop listing such a node:
+    # when it closes its links, they simply reconnect.
     members = [view for view in views if len(view.peers) > 1]  # every node also lists itself
     listed_ids = {peer.id for view in members for peer in view.peers}
     by_cause: dict[str, list[str]] = {}
