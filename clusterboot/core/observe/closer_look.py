@@ -33,7 +33,7 @@ async def find_urgent_problems(
 ) -> tuple[Problem, ...]:
     """Return the problems that outrank all others, because keys may be lost within seconds.
 
-    `ids` maps the names of the nodes that are `away` to their IDs.
+    `away` has the nodes that do not answer. `ids` has their IDs, by name.
     """
     merge_problems = await _check_cluster_merge(fleet, topology, views, ids, until=until)
     if merge_problems:
@@ -52,8 +52,8 @@ async def examine_closely(
 ) -> Goal:
     """Return the goal from a first look, including any `clones`. Looks again if a refusal is in doubt.
 
-    `find_goal` is `examine` with the arguments for this cluster already filled in. `recorded` has the
-    original settings of the nodes that an earlier version of clusterboot left lowered.
+    `find_goal` is `examine` with the arguments for this cluster already filled in. An earlier version of
+    clusterboot may have left some nodes with lowered settings. `recorded` has their original settings.
     """
     goal = find_goal(views)
     clones = await find_clones(fleet, topology, views)
@@ -62,7 +62,7 @@ async def examine_closely(
     if goal.unconfirmed:
         await asyncio.sleep(RECHECK_SECONDS)
         again = await look_at(fleet, views, until=until)
-        # A refusal stands unless the second look disproves it.
+        # A refusal stands unless the second look disproves it. So if a node is away, keep the first views.
         if not again.away:
             views = with_marks(again.views, recorded)
         return find_goal(views, seen_before=goal.unconfirmed)
@@ -72,12 +72,13 @@ async def examine_closely(
 async def _check_cluster_merge(
     fleet: Asker, topology: Topology, views: Views, ids: Mapping[str, str], *, until: float
 ) -> tuple[Problem, ...]:
-    """Return a problem if members that are not in the topology belong, or may belong, to another cluster.
+    """Return a problem if unlisted members belong, or may belong, to another cluster.
 
+    A member is unlisted if it is not in the topology.
     `ids` maps the names of the nodes that are away to their IDs.
     """
     auth = topology.nodes[0].auth
-    # The primaries whose next sync may replace keys on our nodes.
+    # The IDs of the primaries that our nodes are about to sync from. Such a sync may replace a node's keys.
     sync_sources = {view.me.primary_id for view in views.values() if view.key_count and not view.in_sync}
     unlisted, silent = await _look_at_unlisted(fleet, views, sync_sources, auth, until)
     try:
@@ -103,16 +104,19 @@ async def _check_cluster_merge(
 async def _look_at_unlisted(
     fleet: Asker, views: Views, sync_sources: Container[str | None], auth: Auth | None, until: float
 ) -> tuple[Views, dict[str, Problem]]:
-    """Return the views of the members that are not in the topology and, by ID, why some do not answer."""
+    """Query the members that are not in the topology.
+
+    Returns the views of the members that answer. Also returns, by ID, why the other members do not.
+    """
     unlisted = Views()
     silent: dict[str, Problem] = {}
     asked: set[str] = set()
 
     def is_related(line: Peer) -> bool:
-        """Whether an unlisted node is about to sync to one of our nodes, or replicates one."""
+        """Whether an unlisted node is in `sync_sources`, or is a replica of one of our nodes."""
         return line.id in sync_sources or line.primary_id in views.name_by_id
 
-    while len(asked) < SMALL_CLUSTER:  # unlisted nodes may know more unlisted nodes
+    while len(asked) < SMALL_CLUSTER:  # repeat, because unlisted nodes may know more unlisted nodes
         outside = views.with_views(unlisted).outside_lines
         unasked = {}
         for lines in outside.values():

@@ -15,22 +15,22 @@ from clusterboot.wire.ask import Asker, now
 
 
 async def discover(seed: Node, fleet: Asker, seconds: float, *, wait: float = 0.0) -> Answers:
-    """Return the members of `seed`'s cluster that answer in time. `seconds` is the time limit in seconds.
+    """Return the members of `seed`'s cluster that answer within `seconds`.
 
     Waits up to `wait` seconds for `seed` to become usable, and raises NodeFailed if it does not. `fleet` must
     already contain `seed`.
     """
     until = now() + seconds
     look = await look_at(fleet, [seed.name], until=until, wait=wait)
-    first = look.all_views[seed.name]
-    is_alone = len(first.peers) == 1  # it lists only itself
-    if is_alone and not first.me.slots:
+    seed_view = look.all_views[seed.name]
+    is_alone = len(seed_view.peers) == 1  # it lists only itself
+    if is_alone and not seed_view.me.slots:
         message = f"{seed.name} is not part of a cluster: it knows no other nodes and has no slots."
         hint = f"to form one, write a topology file with 'clusterboot init {seed.address}', then run '{UP}'"
         raise NodeFailed.of("no-cluster", message, node=seed.name, hint=hint)
-    answers, _silent = await reach_members(fleet, seed.host, [first], until=until)
-    # The seed may be reachable only at the address that was given.
-    return {first.id: (Endpoint(seed.host, seed.port), first), **answers}
+    answers, _silent = await reach_members(fleet, seed.host, [seed_view], until=until)
+    # Include the seed itself, because it may be reachable only at the address that was given.
+    return {seed_view.id: (Endpoint(seed.host, seed.port), seed_view), **answers}
 
 
 async def reach_members(
@@ -38,15 +38,20 @@ async def reach_members(
 ) -> tuple[Answers, dict[str, Problem]]:
     """Query the members that `views` list, except those whose IDs are in `skipped`.
 
-    Returns the members that answer and, by ID, why the rest do not. `host` is where the first view's node was
-    reached. Each member is tried at the address that its peers list, then at its hostname. If the first node
-    is behind NAT or has the same IP address as the member, `host` is tried last, with the member's port.
-    It is tried first for a loopback address, which means that node's machine rather than this one.
+    Returns the members that answer, and the problems of the members that do not. Both are keyed by ID.
+
+    The node of `views[0]` is the seed, and clusterboot has reached it at `host`. Each member is tried with
+    its own port at these hosts, in order:
+
+    1. `host`, if the member is listed at a loopback address and the seed was not reached at one. The loopback
+       address then means the seed's machine rather than this machine.
+    2. The IP address at which the member is listed, and then the member's hostname.
+    3. `host`, if the seed is behind NAT or has the same IP address as the member.
 
     No other hosts are tried, because that could leak the password. Only the node ID proves that a server is
     the right one, and a server has already received the password by the time it reports its ID.
     """
-    first = views[0]
+    seed_view = views[0]
     answers: dict[str, tuple[Endpoint, View]] = {}
     problems: dict[str, Problem] = {}
     asked: set[Endpoint] = set()
@@ -58,7 +63,8 @@ async def reach_members(
             is_wanted = id_ not in answers and id_ not in skipped
             if not is_wanted or not peer.port:
                 continue
-            untried = [address for address in _addresses_to_try(peer, first, host) if address not in asked]
+            addresses = _addresses_to_try(peer, seed_view, host)
+            untried = [address for address in addresses if address not in asked]
             if untried:
                 next_addresses[id_] = untried[0]
         if not next_addresses:
@@ -79,15 +85,15 @@ async def reach_members(
         problems = new_problems | problems  # keep the problem of a member's first address
 
 
-def _addresses_to_try(member: Peer, first: View, host: str) -> list[Endpoint]:
-    """Return the addresses at which a member may answer, in order. `first` was reached at `host`."""
+def _addresses_to_try(member: Peer, seed_view: View, host: str) -> list[Endpoint]:
+    """Return the addresses at which a member may answer, in order. The seed was reached at `host`."""
     hosts = []
-    if is_loopback_address(member.ip) and not is_loopback_address(first.ip):
+    if is_loopback_address(member.ip) and not is_loopback_address(seed_view.ip):
         hosts.append(host)
     hosts += [member.ip, member.hostname]
-    knows_own_ip = first.me.ip != ""  # only once another node has contacted it
-    behind_nat = knows_own_ip and first.me.ip != first.ip
-    if behind_nat or member.ip == first.ip:
+    knows_own_ip = seed_view.me.ip != ""  # a node learns its IP address only when another node contacts it
+    behind_nat = knows_own_ip and seed_view.me.ip != seed_view.ip
+    if behind_nat or member.ip == seed_view.ip:
         hosts.append(host)
     return [Endpoint(name, member.port) for name in hosts if name]
 

@@ -51,9 +51,9 @@ from clusterboot.wire.tls import read_certificate, tls_context
 T = TypeVar("T")
 
 INVESTIGATION_SECONDS = 1.0
-# Max ports to probe and nodes to query. A sample is enough, because a network outage has a single cause.
+# Max ports to probe, and max nodes to query. A sample is enough, because a network outage has a single cause.
 MAX_SAMPLE = 32
-# Max nodes to check for whether they still answer.
+# Max nodes that `find_away` checks.
 _MAX_AWAY_CHECKS = 500
 # A link is established within two ticks of the server's 100 ms cron, and a handshake within three.
 _LINK_SECONDS = 0.15
@@ -61,14 +61,15 @@ _LINK_SECONDS = 0.15
 _COUNTER_QUERIES = (("INFO", "stats"), ask.COMMAND_STATS, ("INFO", "errorstats"))
 # Extra seconds after a run's deadline to find out which nodes do not answer.
 AWAY_CHECK_SECONDS = 0.5
-# A replica tries to reach its primary once a second (replicationCron), or less often on a busy host.
+# Max seconds to wait for a replica's next attempt to reach its primary. A replica tries once a second
+# (replicationCron), or less often on a busy host.
 _RETRY_SECONDS = 1.3
 # Extra seconds allowed for checking a primary that rejects replicas.
 _REPLICA_SECONDS = 0.5
 # A replica that leaves a query unanswered for this long counts as frozen.
 _FROZEN_SECONDS = 0.3
-# How often to read each node's peer list, to catch a peer being dropped. A forgotten node appears and
-# disappears about once a second.
+# How many times to read each node's peer list, to catch the node dropping a peer. A forgotten peer appears
+# and disappears about once a second.
 _PEER_LIST_READS = 4
 # The pause between those reads, as a fraction of the time limit.
 _PAUSE_FRACTION = 0.29
@@ -90,10 +91,12 @@ async def find_reasons(
 ) -> tuple[Problem, ...]:
     """Return every reason why the cluster is not Ready, causes first.
 
-    Takes at most `seconds`, plus up to half a second each for replicas and for certificates. `met` has the
-    pairs whose MEET was accepted in this run, and `handshakes` the handshakes that the run has seen. `in_run`
-    means that the caller is `up`, whose last look may be stale; `first_syncs` has each node's sync_full from
-    its first look. Changes nothing and never raises.
+    Takes at most `seconds`, plus up to half a second each for replicas and for certificates. Changes nothing
+    and never raises.
+
+    `met` has the pairs of nodes whose MEET was accepted in this run. `handshakes` has the handshakes that the
+    run has seen. `in_run` means that the caller is `up`, whose last look may be stale. `first_syncs` has each
+    node's sync_full counter from the run's first look.
     """
     end = now() + seconds
     if in_run:
@@ -125,7 +128,8 @@ async def find_reasons(
         failing_first = [*failing, *bus.names]
         reachable = [name for name in failing_first if name in answering and name in bus.nodes]
         sample = _sample(reachable)
-        # This comes first, because a node may count these connections as rejected, like those of a replica.
+        # Read the certificates before the other queries start. A node may count these connections as
+        # rejected, and `_watch_primary` would mistake them for a replica's rejected connections.
         await _add_certificates(fleet, bus, sample, topology.tls, evidence)
     with suppress(TimeoutError):
         async with asyncio.timeout(limit):
@@ -134,7 +138,7 @@ async def find_reasons(
 
 
 def _nodes_of_failing_links(bus: BusView, findings: Findings) -> list[str]:
-    """Return both ends of each missing link, and then each replica that is not in sync and its primary."""
+    """Return both ends of each missing link. Each out-of-sync replica and its primary follow."""
     names = []
     for node, peer in bus.gaps:
         names += [node, peer]
@@ -148,7 +152,7 @@ def _nodes_of_failing_links(bus: BusView, findings: Findings) -> list[str]:
 async def _with_current_causes(
     fleet: Asker, findings: Findings, evidence: Evidence, seconds: float
 ) -> Findings:
-    """Return the findings with the nodes that have stopped answering since the look added to their causes."""
+    """Return `findings` with one more cause for each node that has stopped answering since the look."""
     views = findings.views
     silent = await find_away(fleet, findings.usable_views, seconds / 2)
     causes = [with_sync_crash_advice(problem, views) for problem in silent]
@@ -161,7 +165,7 @@ async def _with_current_causes(
 async def _explain_silence(
     fleet: Asker, problem: Problem, views: Views, evidence: Evidence, seconds: float
 ) -> Problem:
-    """Return `problem`, unless it is about a replica that is silent because its syncs keep failing."""
+    """If a replica is silent because its syncs keep failing, return that cause instead of `problem`."""
     view = views.get(problem.node or "")
     if problem.cause is not Cause.SILENT or view is None:
         return problem
@@ -204,7 +208,8 @@ async def _add_certificates(
 
     if not any(uses_tls_with_peers(name) for name in names):
         return
-    # The topology may have no CA, and these connections carry neither passwords nor commands.
+    # Do not verify the certificates, because the topology may have no CA. That is safe, because these
+    # connections carry neither passwords nor commands.
     unverified = tls._replace(verify=False) if tls else Tls(verify=False)
     with suppress(TimeoutError, UsageError):  # the user may be replacing the TLS files right now
         context = tls_context(unverified)
@@ -242,13 +247,13 @@ async def replica_buffer(fleet: Asker, primary: str) -> BufferStats:
 
 
 class _Investigation:
-    """Collects `evidence` about the missing links (gaps) in `bus`, replicas, and forgotten nodes."""
+    """Collects `evidence` about replicas, forgotten nodes, and the missing links (gaps) in `bus`."""
 
     def __init__(self, fleet: Asker, bus: BusView, evidence: Evidence, seconds: float) -> None:
         self._fleet = fleet
         self._bus = bus
         self._views = bus.views
-        self._names = bus.views.name_by_id
+        self._name_by_id = bus.views.name_by_id
         self.seconds = seconds
         self.evidence = evidence
 
@@ -269,7 +274,7 @@ class _Investigation:
         primaries = []
         replicas = [name for name in unsynced if name in self._views]
         for replica in _sample(replicas):
-            primary = self._names.get(self._views[replica].me.primary_id or "")
+            primary = self._name_by_id.get(self._views[replica].me.primary_id or "")
             if primary:
                 primaries.append(primary)
             yield self._watch_replica(replica, primary)
@@ -281,15 +286,18 @@ class _Investigation:
         self.evidence.ports[endpoint] = await probe_port(endpoint.host, endpoint.port, self.seconds * 0.8)
 
     async def _wait_for_links(self, name: str) -> None:
-        """Poll a node until its missing links are up or clearly stay down; they may still be connecting."""
+        """Poll a node until its missing links are up or clearly stay down.
+
+        A link may be missing only because it is still connecting.
+        """
         gaps = [gap for gap in self._bus.gaps.values() if gap.node == name]
 
         async def lacks_links() -> bool:
             await self._read_links(name)
-            # A port that refuses or ignores our connection is not about to answer other nodes either. Until
-            # its probe has finished, a port counts as open.
-            left = [gap for gap in gaps if self.evidence.ports.get(gap.address, "open") == "open"]
-            return any((gap.node, gap.peer) not in self.evidence.healed for gap in left)
+            # Wait only for the links to open ports. A port that refuses or ignores our connection is not
+            # about to answer other nodes either. Until its probe has finished, a port counts as open.
+            awaited = [gap for gap in gaps if self.evidence.ports.get(gap.address, "open") == "open"]
+            return any((gap.node, gap.peer) not in self.evidence.healed for gap in awaited)
 
         await poll_while(lacks_links, self.seconds * 0.8, _LINK_SECONDS)
 
@@ -307,8 +315,8 @@ class _Investigation:
                 lines = with_unlinked(lines, links)
             elif self._views[name].just_restarted:
                 lines = with_silent(lines, as_text(nodes), parse_fields(info))
-            linked = {line.id for line in lines if line.healthy and line.id in self._names}
-            self.evidence.healed.update((name, self._names[id_]) for id_ in linked)
+            linked = {line.id for line in lines if line.healthy and line.id in self._name_by_id}
+            self.evidence.healed.update((name, self._name_by_id[id_]) for id_ in linked)
             if not isinstance(links, list):
                 return
             others = [line for line in lines if not line.myself]
@@ -320,7 +328,10 @@ class _Investigation:
             self.evidence.links[name] = established
 
     async def _watch_replica(self, name: str, primary: str | None) -> None:
-        """Poll a replica and its primary until a sync is running or queued, in case one is imminent."""
+        """Poll a replica and its primary briefly, because a sync may be about to start.
+
+        The polling ends as soon as a sync is running or queued, or the replica's link is up.
+        """
         replication = self.evidence.replication
 
         async def is_idle() -> bool:
@@ -348,7 +359,7 @@ class _Investigation:
             await poll_while(is_idle, _RETRY_SECONDS, _LINK_SECONDS)
 
     async def _watch_primary(self, name: str) -> None:
-        """Watch a primary to see which requests from replicas it rejects and how many syncs start."""
+        """Watch a primary to see how many syncs start, and whether it rejects its replicas' requests."""
         with suppress(NodeFailed):
             until = now() + _RETRY_SECONDS
             queries = ("CONFIG", "GET", "repl-diskless-sync-delay"), ask.INFO_PERSISTENCE, *_COUNTER_QUERIES
@@ -379,7 +390,9 @@ class _Investigation:
     async def _watch_syncs(self, name: str, until: float) -> None:
         """Count the syncs that start on a primary.
 
-        If a replica's output buffer has ever overflowed, watch for another overflow up to the time `until`.
+        Watching continues, at most until the time `until`, in two cases. If the primary has ever disconnected
+        a client at its output buffer limit, this waits for a replica's buffer to overflow. If replicas have
+        asked for more than one full sync, this waits for their next attempt.
         """
         first = await replica_buffer(self._fleet, name)
         await asyncio.sleep(self.seconds * 0.7)
@@ -396,15 +409,15 @@ class _Investigation:
             await asyncio.sleep(0.1)
 
     async def _find_forgotten(self, names: Sequence[str]) -> None:
-        """Find the nodes that have run CLUSTER FORGET and, if there are any, the peers being dropped."""
+        """Find the nodes that have run CLUSTER FORGET. If there are any, also record which peers vanish."""
         await asyncio.gather(*(self._read_command_stats(name) for name in names))
         if not self.evidence.ran_forget:
             return
-        listed = {}
+        listed_ids_by_name = {}
         for name in names:
-            listed[name] = {peer.id for peer in self._views[name].peers}
+            listed_ids_by_name[name] = {peer.id for peer in self._views[name].peers}
         for _ in range(_PEER_LIST_READS):
-            await asyncio.gather(*(self._record_dropped(name, listed[name]) for name in names))
+            await asyncio.gather(*(self._record_dropped(name, listed_ids_by_name[name]) for name in names))
             await asyncio.sleep(self.seconds * _PAUSE_FRACTION)
 
     async def _read_command_stats(self, name: str) -> None:
@@ -425,8 +438,8 @@ class _Investigation:
         with suppress(NodeFailed, ValueError):
             (nodes,) = await self._fleet.ask(name, ask.CLUSTER_NODES)
             current = {line.id for line in parse_nodes(as_text(nodes))}
-            dropped = (listed - current) & self._names.keys()
-            self.evidence.dropped.update((name, self._names[gone]) for gone in dropped)
+            dropped = (listed - current) & self._name_by_id.keys()
+            self.evidence.dropped.update((name, self._name_by_id[gone]) for gone in dropped)
             listed.clear()
             listed.update(current)
 
@@ -438,7 +451,7 @@ def _sample(values: Iterable[T]) -> list[T]:
 
 
 def _has_only_old_rejections(before: Mapping[str, str], later: Mapping[str, str]) -> bool:
-    """Whether a primary had rejected commands, or connections, but has rejected no more of them since."""
+    """Whether a primary's count of rejected commands, or of rejected connections, is nonzero but steady."""
     for rejections_in in (_rejected_commands, _rejected_connections):
         if rejections_in(before) > 0 and rejections_in(later) == rejections_in(before):
             return True
@@ -449,7 +462,7 @@ def _new_login_error(before: Mapping[str, str], later: Mapping[str, str], *, may
     """Return the login or permission error whose count has changed, or an empty string."""
     errors = ["WRONGPASS", "NOPERM", "NOAUTH"]
     if not may_run_config:
-        errors.remove("NOPERM")  # clusterboot's own attempts raise that count
+        errors.remove("NOPERM")  # clusterboot's own rejected CONFIG commands raise that count
     for error in errors:
         counter = f"errorstat_{error}"
         if before.get(counter) != later.get(counter):
@@ -465,7 +478,8 @@ def _rejected_connections(counters: Mapping[str, str]) -> int:
 def _rejected_commands(counters: Mapping[str, str]) -> int:
     """Return how many commands from replicas a primary has rejected.
 
-    Error counts alone are misleading: every replica sends PING before it logs in, which counts as NOAUTH.
+    This reads commandstats, because the error counts alone are misleading. Every replica sends PING before it
+    logs in, and the primary counts that as a NOAUTH error.
     """
     total = 0
     for command in ("replconf", "psync"):

@@ -26,6 +26,7 @@ from clusterboot.wire.replies import Rejected, permission_problem, slow_reply_pr
 
 # Max CLUSTER NODES replies in flight. This limits memory use: a reply of 1,000 lines is 110 kB.
 MAX_FULL_REPLIES = 32
+# Max nodes that one look queries at the same time.
 _MAX_FIRST_REPLIES = 512
 
 # The progress text for each cause in Cause.MAY_CLEAR.
@@ -72,7 +73,7 @@ class Look(NamedTuple):
 
 
 def end_of_waiting(wait: float, until: float) -> float:
-    """Return when to stop waiting: after `wait` seconds, or sooner to fit in a look before `until`."""
+    """Return when to stop waiting: after `wait` seconds, or sooner so that a look can finish by `until`."""
     start = now()
     reserved = min(_LAST_LOOK_FRACTION * (until - start), _MAX_LOOK_SECONDS)
     return min(start + wait, until - reserved)
@@ -87,13 +88,13 @@ async def look_at(
     report: Reporter = lambda event: None,
     while_waiting: Callable[[Views], Awaitable[None]] | None = None,
 ) -> Look:
-    """Poll all nodes concurrently. With `wait`, first wait up to that many seconds for all to be usable.
+    """Poll all nodes concurrently. With `wait`, first wait up to that many seconds until all are usable.
 
     A node is `away` if it fails, is loading its data, or has not sent all replies by `until` (loop time).
 
     During the wait, only the nodes that are away are retried. Each is retried independently, so that a slow
-    node does not delay the rest. The wait ends shortly before `until`, or immediately if a problem is not
-    temporary or keys are being lost.
+    node does not delay the rest. The wait ends shortly before `until`. It ends immediately if a problem is
+    not temporary, or if keys are being lost.
 
     `while_waiting` is a callback for work to do during the wait. It receives the views of the nodes that
     answer, and is called again whenever more nodes answer.
@@ -113,7 +114,7 @@ async def look_at(
             await while_waiting(look.views)
         if now() >= end:
             break
-        urgent = rescue.urgent_problems(look.views, {})  # without the IDs of the nodes that are away
+        urgent = rescue.urgent_problems(look.views, ids={})  # the IDs of the `away` nodes are unknown here
         if any(problem.lasting is Lasting.RISKS_KEYS for problem in urgent):
             break
         away = await _wait_for_any(fleet, away, report, end)
@@ -160,7 +161,7 @@ async def _wait_for_any(
             for task in retries:
                 task.cancel()
     except* (NodeFailed, TimeoutError):
-        pass  # `missing` has the problem
+        pass  # `missing` already has the problem of each node that is still away
     return missing
 
 
@@ -214,7 +215,7 @@ async def _with_default_users(fleet: Asker, views: Views, until: float | None) -
     """Return the views with `requirepass` corrected to show whether the default user needs a password.
 
     ACL SETUSER may have changed the default user, and `requirepass` does not reflect that. The ACLs are read
-    only if some node seems to require a password while some node has no masterauth.
+    only if some node has a password (requirepass or masterauth) and some node has no masterauth.
     """
     # A view has "set" in place of a password, and "" if there is none.
     masterauth = {view.config.get("masterauth") for view in views.values()}

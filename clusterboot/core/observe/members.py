@@ -14,9 +14,10 @@ from clusterboot.wire.ask import Asker
 
 
 class Members(NamedTuple):
-    """A cluster's nodes. `listed` has those in the topology file; `topology` adds the retiring members.
+    """A cluster's nodes. `listed` has the nodes in the topology file; `topology` adds the retiring members.
 
-    Retiring members take part until they are removed. `away` has the `retire` entries that do not answer.
+    Retiring members take part in a run until they are removed. `away` has the `retire` entries that do not
+    answer.
     """
 
     listed: Topology
@@ -34,11 +35,11 @@ async def find_members(
     gone: Collection[str] = (),
     until: float | None = None,
 ) -> tuple[Members, Views]:
-    """Query the nodes listed under `retire`; return the members, and `views` with the retiring members added.
+    """Query the nodes under `retire`. Returns the members, and `views` plus the retiring members' views.
 
-    `views` has the nodes listed under `nodes`. The `retire` entries in `away` are known not to answer, and
-    are skipped. `gone` has the IDs of nodes that the user declared permanently lost. Changes nothing and
-    never raises.
+    `views` has the views of the topology's `nodes`. The `retire` entries in `away` are known not to answer,
+    so they are skipped. `gone` has the IDs of nodes that the user declared permanently lost. Changes nothing
+    and never raises.
     """
     barred = frozenset(name for name, view in views.items() if is_barred(view))
     topology = topology._replace(barred=barred)

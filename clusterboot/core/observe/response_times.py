@@ -21,9 +21,9 @@ _SLOW_LOG: Command = ("SLOWLOG", "GET", "5")
 _STAGGER_SECONDS = 0.001
 # Seconds between the samples of a node that seems slow.
 _POLL_SECONDS = 0.02
-# Such a node is no longer a suspect after this many seconds without a late reply.
+# A node that seems slow is no longer sampled after this many seconds without a late reply.
 _SUSPECT_SECONDS = 1.5
-# While waiting for a reply, clusterboot checks at this interval (seconds) that it has not stalled itself.
+# Seconds between ticks. While clusterboot waits for a reply, a late tick shows that clusterboot has stalled.
 _TICK_SECONDS = 0.002
 # Min seconds for measuring, even if a silent node has used up the time limit.
 _MIN_SECONDS = 0.3
@@ -34,13 +34,15 @@ _RECENT_SECONDS = 3
 async def time_nodes(fleet: Asker, topology: Topology, look: Look, until: float) -> dict[str, Timing]:
     """Return the timing of each node in `look` that still answers by `until` (loop time)."""
     zones = {node.name: node.zone for node in topology.nodes if node.name in look.views}
-    # In a large cluster, ignore how long the look took, because it mostly waited in clusterboot's own queue.
+    # In a large cluster, ignore how long the look took. Its queries spent most of that time waiting in
+    # clusterboot's own queue.
     look_seconds = look.seconds if len(zones) <= SMALL_CLUSTER else {}
     timings: dict[str, Timing] = {}
 
     async def take_first_sample(name: str) -> None:
         with suppress(NodeFailed):
-            # This also reconnects if necessary, so that the sample does not include the time to connect.
+            # Read the slow log first. That query reconnects if necessary, so the sample after it does not
+            # include the time to connect.
             log, log_seconds = await _time_command(fleet, name, _SLOW_LOG)
             _reply, seconds = await _time_command(fleet, name, _SAMPLE_COMMAND)
             slow_command = _has_slow_command(log, look.views[name])
@@ -96,13 +98,13 @@ async def _time_command(fleet: Asker, name: str, command: Command) -> tuple[Repl
         [reply] = await fleet.ask(name, command)
     finally:
         timer.cancel()
-    # If the last tick is overdue, clusterboot has been stalled since then.
+    # If the next tick is overdue, clusterboot has stalled. Leave out the time since the tick was due.
     end = min(now(), timer.when() + _TICK_SECONDS)
     return reply, end - start - stalled
 
 
 def _has_slow_command(log: Reply, view: View) -> bool:
-    """Return whether a command has just blocked a node; False if the user may not read its slow log."""
+    """Return whether the slow log shows a recent slow command. False if the node rejected SLOWLOG GET."""
     clock = to_int(view.info.get("server_time_usec", "")) // 10**6
     if not clock:
         return False

@@ -1,8 +1,8 @@
 """Lists and reports a cluster's migration jobs, on either Redis or Valkey. Most clusters have none.
 
-`running_jobs` asks the nodes for the atomic moves in progress. `View.in_atomic_move` shows, without an extra
-query, whether there may be any. Neither detects key-by-key moves, which appear as open slots in CLUSTER NODES
-(`plan/open_slots`).
+The function `running_jobs` asks the nodes for the atomic moves in progress. `View.in_atomic_move` needs no
+extra query, but shows only whether there may be such a move. Neither detects key-by-key moves, which appear
+as open slots in CLUSTER NODES (`plan/open_slots`).
 """
 
 from __future__ import annotations
@@ -22,12 +22,12 @@ from clusterboot.wire.replies import Command, Rejected, Reply, as_list
 
 # Valkey calls an atomic move a job.
 LIST_JOBS: Command = ("CLUSTER", "GETSLOTMIGRATIONS")
-# Before a job pauses its source, it waits indefinitely for a moment with no unsent writes, checking every
-# 100 ms.
+# In this state, a job waits for a moment with no unsent writes, so that it can pause its source. The job
+# checks every 100 ms, and has no time limit.
 WAITING_TO_PAUSE = "waiting-to-pause"
 _FINAL_JOB_STATES = frozenset({"success", "failed", "cancelled"})
 
-# Redis calls it a task.
+# Redis calls an atomic move a task.
 LIST_TASKS: Command = ("CLUSTER", "MIGRATION", "STATUS", "ALL")
 _FINAL_TASK_STATES = frozenset({"completed", "canceled"})
 # The state of a task that has not started yet.
@@ -38,10 +38,11 @@ MAX_TASK_RETRIES = 2
 
 
 class Job(NamedTuple):
-    """A running or finished job, as listed by `node`, which is either its source or its target.
+    """A running or finished job, as listed by `node`. That node is the job's source or its target.
 
-    `source` and `target` are node IDs. `stuck` means that the job may wait forever. `paused` is how many
-    seconds the source blocked writes, as far as is known. `retries` is how often a server restarted the job.
+    `exports` is true if `node` is the source. `source` and `target` are node IDs. `moved` means that the job
+    has succeeded, and `stuck` means that the job may wait forever. `paused` is how many seconds the source
+    blocked writes, as far as is known. `retries` is how many times a server has restarted the job.
     """
 
     id: str
@@ -153,7 +154,7 @@ def slots_moving_refusal(node: str, detail: str, hint: str = "wait for that move
 
 
 def foreign_job_refusals(jobs: Iterable[Job], views: Views) -> list[Problem]:
-    """Return a refusal for each of `jobs`, which this run did not start."""
+    """Return a refusal for each of `jobs`. They are foreign, which means that this run did not start them."""
     problems = []
     for target, detail, cancel_hint in _describe_jobs(jobs, views):
         hint = "wait for that move to finish"
@@ -183,7 +184,10 @@ def running_job_warnings(jobs: Iterable[Job], views: Views) -> list[Problem]:
 
 
 def _describe_jobs(jobs: Iterable[Job], views: Views) -> Iterator[tuple[str, str, str]]:
-    """Yield each job's target, what it moves and, on Redis, how to cancel it (on the target first)."""
+    """Yield three strings for each job: its target, a description, and a hint on how to cancel the job.
+
+    The hint names the target before the source. It is empty on Valkey.
+    """
     on_targets = []
     on_sources = []
     for job in jobs:

@@ -19,7 +19,7 @@ from clusterboot.wire.replies import Command, Rejected, Reply, as_strings, parse
 
 ACL_LIST: Command = ("ACL", "LIST")
 _SETTINGS = (*COMPARED_SETTINGS, *FILE_SETTINGS)
-# What cannot be compared without each command.
+# For each command, what clusterboot cannot compare if a node rejects the command.
 _SUBJECTS = {
     "ACL LIST": "users",
     "CONFIG GET": "settings",
@@ -66,7 +66,7 @@ async def setup_warnings(
 
 
 def config_queries(view: View) -> list[Command]:
-    """Return the commands that read the settings which are compared between nodes."""
+    """Return the CONFIG GET commands for the settings that are compared between nodes."""
     # Only Redis 7.0 and later accept several names in one command.
     if view.version.major >= 7:
         return [("CONFIG", "GET", *_SETTINGS)]
@@ -74,7 +74,7 @@ def config_queries(view: View) -> list[Command]:
 
 
 def users_by_node(replies: Mapping[str, Reply]) -> dict[str, Users]:
-    """Return the users in each node's reply to ACL LIST, leaving out the nodes that rejected it."""
+    """Return each node's users, from its reply to ACL LIST. Nodes that rejected the command are left out."""
     users = {}
     parsed: dict[tuple[str, ...], Users] = {}  # most nodes give the same reply, so parse each only once
     for name, reply in replies.items():
@@ -88,7 +88,7 @@ def users_by_node(replies: Mapping[str, Reply]) -> dict[str, Users]:
 
 
 def rejection_notes(replies: Mapping[str, Iterable[Reply]]) -> Iterator[Problem]:
-    """Yield one note on all that could not be compared, if `replies` include errors."""
+    """If `replies` include errors, yield a single note that lists everything that could not be compared."""
     rejecting_nodes = []
     errors: list[Rejected] = []
     for name, node_replies in replies.items():

@@ -1,4 +1,4 @@
-"""Finds out whether nodes that do not answer clusterboot also leave their peers' pings unanswered."""
+"""Finds out whether a node that does not answer clusterboot also fails to answer its peers' pings."""
 
 from __future__ import annotations
 
@@ -13,8 +13,10 @@ from clusterboot.wire.ask import CLUSTER_NODES, Asker, as_text, now, poll_while
 
 # Max seconds for one reply, and the pause between two polls.
 _POLL_SECONDS = 0.3
-# Each node pings one random peer a second, so a node that has just paused may not owe a pong yet. With the
-# default timeouts, it is certain to owe one this many seconds after clusterboot has given up on it.
+# Max seconds to poll. A node "owes a pong" if a peer has pinged it and the pong is overdue. Each node pings
+# one random peer a second, so a node that has just paused may not owe a pong yet. The polling starts after
+# clusterboot has given up on the paused node. With the default timeouts, that node is certain to owe a pong
+# this many seconds later.
 _MAX_WAIT_SECONDS = 6.0
 
 
@@ -22,17 +24,17 @@ async def disconnect_silent_peers(fleet: Asker, views: Views, silent: int, until
     """Return the views with the links to paused nodes marked as disconnected.
 
     The peers keep listing such a link as connected for up to cluster-node-timeout. `silent` is the number of
-    nodes that did not answer clusterboot. This polls until each has either sent a pong or owes one.
+    nodes that did not answer clusterboot. This polls until each of those nodes has sent a pong or owes one.
     """
     if now() + _POLL_SECONDS >= until:
         return views
     replies = dict.fromkeys(views, "")  # each node's latest CLUSTER NODES reply; empty until it answers
     # These three sets hold the IDs of nodes without a view. Every poll updates `lost` and `undecided`.
-    linked: set[str] = set()  # still listed as healthy by some node
+    linked: set[str] = set()  # nodes that some peer still lists as healthy
     for lines in views.outside_lines.values():
         linked.update(line.id for line in lines.values() if line.healthy)
-    lost: set[str] = set()  # owing a pong in the latest replies
-    undecided = set(linked)  # not yet seen to send a pong or to owe one
+    lost: set[str] = set()  # nodes that owe a pong, according to the latest replies
+    undecided = set(linked)  # nodes that, so far, have neither sent a pong nor owed one
 
     async def refresh_reply(name: str) -> None:
         with suppress(NodeFailed, TimeoutError):

@@ -1,4 +1,4 @@
-"""Examines a standalone server: what it needs to become a cluster node, and what would change."""
+"""Examines a standalone server: what it needs to become a cluster node, and what that would change."""
 
 from __future__ import annotations
 
@@ -11,14 +11,15 @@ from clusterboot.wire.ask import Asker, as_text, ask_or_raise
 from clusterboot.wire.replies import as_list, parse_config
 
 _SENTINEL_CHANNEL = "__sentinel__:hello"  # where Sentinels announce the servers that they monitor
-# Read one by one, because only Redis 7.0 and later accept several settings in one command.
+# Each setting gets its own CONFIG GET, because only Redis 7.0 and later accept several in one command.
 _SETTINGS = ("save", "appendonly", "databases", BUS_PROTECTED_MODE, "tls-cluster", FENCE_SETTING)
 
 
 async def examine_server(topology: Topology, fleet: Asker, *, login: str, ask_pass: bool) -> StandaloneResult:
     """Return the report (`standalone.conversion_report`) for the only node in `topology`. Changes nothing.
 
-    Omits anything that the user may not read. Raises NodeFailed if the server rejects INFO or is silent.
+    The report omits anything that clusterboot's user is not permitted to read. Raises NodeFailed if the
+    server rejects INFO or is silent.
     """
     name = topology.nodes[0].name
     [info] = await ask_or_raise(fleet, name, ("INFO", "everything"))

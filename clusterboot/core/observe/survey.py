@@ -24,11 +24,14 @@ from clusterboot.wire.replies import ENABLE_CLUSTER, Command, Rejected, Reply, e
 # Max nodes in a cluster that counts as small. Reading 64 CLUSTER NODES replies of 64 lines takes less than
 # one tick of the servers' 100 ms cron, and the screen can show every link as it is established.
 SMALL_CLUSTER = 64
-# Each pattern costs one CONFIG GET per node and look, because only Redis 7.0 and later accept several.
-# The second matches repl-diskless-* and replica-serve-stale-data.
-# The last matches tls-port, tls-cluster and tls-replication; tls-* would also return key file passwords.
+# Every look sends each node one CONFIG GET per pattern, because only Redis 7.0 and later accept several
+# patterns in one command.
+# The second pattern matches repl-diskless-* and replica-serve-stale-data.
+# The last pattern matches tls-port, tls-cluster and tls-replication. A plain tls-* would also return the
+# passwords of key files.
 _CONFIG_PATTERNS = ("cluster-*", "repl*-d[ia][st]*", "master*", "requirepass", "tls-[cpr][leo][upr]*")
-# The settings to keep from the replies: those that rules read, and those that a run changes temporarily.
+# The settings that a view keeps from the replies. Either clusterboot's checks read them, or a run changes
+# them temporarily.
 _KEPT_SETTINGS = {
     *SETTINGS,
     "cluster-announce-ip",
@@ -55,7 +58,8 @@ _KEPT_SETTINGS = {
 # For these settings, a view keeps only whether they are set, never the value.
 _SECRETS = ("masterauth", "requirepass")
 _CONFIG_QUERIES = tuple(("CONFIG", "GET", pattern) for pattern in _CONFIG_PATTERNS)
-# Facts for `View.info`, and the commands that prove them. CONFIG RESETSTAT is itself counted after the reset.
+# Each fact is added to `View.info` if INFO commandstats lists its command. That works even for CONFIG
+# RESETSTAT, because the server counts that command after it has reset the counters.
 _HISTORY_COMMANDS = {
     "stats_reset": "config|resetstat",
     "given_slots": "cluster|delslots",
@@ -92,7 +96,8 @@ async def survey(fleet: Asker, name: str, gate: AbstractAsyncContextManager[obje
         raise NodeFailed(replies.loading_problem(name))
     view = View(name, ip=fleet.ip(name), peers=(), info=info, databases=databases)
     queries: list[Command] = [ask.CLUSTER_NODES, *_CONFIG_QUERIES]
-    # Check whether the node rejects writes, but only if INFO leaves that in doubt.
+    # Check whether the node rejects writes, but only if INFO suggests a reason: the node requires replicas
+    # for writes, or it cannot save.
     if "min_slaves_good_slaves" in info:
         queries.append(_MIN_REPLICAS)
     sends_ping = view.cannot_save
@@ -147,7 +152,10 @@ def sentinel_problem(name: str, info: Reply) -> Problem | None:
 
 
 async def _cluster_info_problem(fleet: Asker, name: str, info: Reply, refused: Rejected) -> Problem:
-    """Return why a node rejects CLUSTER INFO. For a standalone server with keys, explain how to keep them."""
+    """Return why a node rejects CLUSTER INFO.
+
+    For a standalone server with keys, the problem also explains how to keep the keys.
+    """
     problem = explain_reply(refused, name)
     fields, databases = parsing.parse_info(info)
     if problem.cause is not Cause.CLUSTER_DISABLED:
@@ -155,7 +163,8 @@ async def _cluster_info_problem(fleet: Asker, name: str, info: Reply, refused: R
     view = View(name, ip="", peers=(), info=fields)
     if view.hides_info:
         return problem.as_server_step()
-    if "min_slaves_good_slaves" in fields:  # the restart that the usual hint advises would lift a fence
+    # Check for the fence that `migrate` sets. The usual hint advises a restart, which would lift the fence.
+    if "min_slaves_good_slaves" in fields:
         [reply] = await fleet.ask(name, _MIN_REPLICAS)
         view = replace(view, config=parse_config(reply))
         if is_fenced(view):
@@ -172,10 +181,12 @@ async def _cluster_info_problem(fleet: Asker, name: str, info: Reply, refused: R
             outside_clause = f", {sum(other_databases.values())} of them outside database 0"
         message += f" It has {count_of(key_count, 'key')}{outside_clause}."
     first_step = ""
-    # A node with such keys starts only if it supports several databases, which Valkey 9 introduced.
+    # With keys outside database 0, a server starts in cluster mode only if it supports several databases in
+    # that mode. Valkey 9 introduced that support.
     supports_databases = view.kind == "valkey" and view.version.major >= 9
     if other_databases and supports_databases:
-        # Clients may select any of the server's current databases, even one that is empty right now.
+        # Advise at least as many databases as the server has now. Clients may select any of them, even a
+        # database that is empty right now.
         [reply] = await fleet.ask(name, ("CONFIG", "GET", "databases"))
         configured_count = to_int(parse_config(reply).get("databases", ""))
         needed_count = max(other_databases) + 1
@@ -247,13 +258,14 @@ def with_peers(fleet: Asker, view: View, cluster: Reply, nodes: Reply) -> View:
         hint = "check that the address points to the node itself, not to a proxy"
         raise NodeFailed.of("odd-reply", message, node=view.name, hint=hint) from error
     if view.config.get("tls-cluster") == "yes":
-        # With TLS 1.3, a link is listed as connected until the peer has rejected this node's certificate.
+        # Mark the peers that have never answered as disconnected. With TLS 1.3, a node lists a link as
+        # connected until the peer has rejected the node's certificate.
         peers = parsing.with_disconnected(peers, parsing.never_answered_ids(as_text(nodes)))
     return replace(view, peers=peers, cluster=parsing.parse_fields(cluster))
 
 
 async def with_verified_links(fleet: Asker, view: View, nodes: Reply) -> View:
-    """Return the view without the links that a restarted node wrongly lists as connected."""
+    """Return the view with its links corrected. A restarted node may wrongly list links as connected."""
     if not view.just_restarted:
         return view
     # Skip CLUSTER LINKS in a large cluster, where its replies would cost more than all the others together.

@@ -3,8 +3,9 @@
 A node is complete once its view matches the plan and it is otherwise Ready. Checking that requires reading
 the node in full, which includes CLUSTER NODES. In a small cluster, every look reads all nodes in full.
 
-In a large cluster, that is too expensive. CLUSTER INFO shows which nodes may be complete, and only a growing
-sample of nodes is read in full. One final full read of all nodes confirms the result.
+In a large cluster, that is too expensive. There, CLUSTER INFO shows which nodes may be complete, and only a
+growing sample of nodes is read in full. Each such read is called a round. A final round reads all nodes in
+full to confirm the result.
 """
 
 from __future__ import annotations
@@ -28,17 +29,19 @@ from clusterboot.wire.replies import Command, Reply, raise_errors
 _LINES_PER_ROUND = 2_500
 # Min nodes that a round reads in full, however many lines they have.
 _MIN_SAMPLE = 4
-# A longer gap (in seconds) between two looks means that a node has just come back or this machine was paused.
+# If more seconds than this pass between two looks, a node has just come back or this machine was paused.
 LONG_PAUSE_SECONDS = 5.0
 
 
 class Watch:
     """Polls a cluster repeatedly while it forms.
 
-    `views` has the latest view of every node, and `away` the nodes that did not answer last time. `verdict`
-    comes from the last look, and `started_at` is when that look started (loop time). Only CLUSTER INFO,
-    CLUSTER NODES and INFO replication are reread; other fields keep their values from the first look.
-    `answer_seconds` is the median response time in the last look, and `timeout` is how long a node may take.
+    `views` has the latest view of every node. Only CLUSTER INFO, CLUSTER NODES and INFO replication are
+    reread; other fields keep their values from the first look. `timeout` is how long a node may take to
+    answer.
+
+    Four attributes describe the last look. `away` has the nodes that did not answer, and `verdict` is the
+    result. `started_at` is when the look started (loop time). `answer_seconds` is the median response time.
     """
 
     def __init__(self, fleet: Asker, views: Views, judge: Judge) -> None:
@@ -83,7 +86,7 @@ class Watch:
             look = await self._read_in_full(self.views)
         else:
             look = await self._read_sample()
-        # A node that did not answer counts as answering only now.
+        # If a node did not answer, use the current time as the time of its answer.
         answer_times = [self._answered_at.get(name, now()) for name in self.views]
         self.answer_seconds = median(answer_times) - self.started_at
         is_sampled = not self.is_small
@@ -107,15 +110,15 @@ class Watch:
         if self._complete.issuperset(sample):
             self._sample_size *= 4
         else:
-            # While any node in the sample is incomplete, there is no need to read more.
+            # While any node in the sample is incomplete, a bigger sample is of no use, so reset the size.
             self._sample_size = self._min_sample_size
         return Look(views=look.views.with_views(full.views), away={**look.away, **full.away})
 
     def _next_sample(self, views: Mapping[str, View]) -> list[str]:
         """Return the incomplete nodes to read next.
 
-        Half are the nodes that have gone unread the longest. The other half are the most recently read nodes
-        that may be complete by now.
+        Half of the sample goes to the nodes that have gone unread the longest. The other half goes to nodes
+        that may be complete by now. Among those, the most recently read nodes are chosen.
         """
         incomplete = (name for name in views if name not in self._complete)
         names = sorted(incomplete, key=lambda name: self._last_read_round[name])
@@ -141,11 +144,12 @@ class Watch:
     def _all_may_be_complete(self) -> bool:
         """Whether reading all nodes might show that all of them are complete.
 
-        This is the case if every node was complete when it was last read. It is also the case if the last
-        sample was complete and the next one covers all remaining nodes, all of which may be complete.
+        This is the case if every node was complete when it was last read. It is also the case if three things
+        hold: the last sample was complete, the next sample covers all remaining nodes, and each remaining
+        node may be complete.
         """
         incomplete = self.views.keys() - self._complete
-        # The sample grows only after a complete one (see `_read_sample`).
+        # The sample size grows only after a sample in which every node was complete (see `_read_sample`).
         last_sample_was_complete = self._sample_size > self._min_sample_size
         if last_sample_was_complete and self._sample_size >= len(incomplete):
             return all(self._may_be_complete(self.views[name]) for name in incomplete)
