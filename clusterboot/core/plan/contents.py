@@ -1,9 +1,11 @@
 """Chooses slots to move so that each primary gets its share of keys, memory or load. Pure.
 
-A slot cannot be split, and a single slot may hold more than a whole share. A primary's excess moves in runs
-of adjacent slots. This keeps the number of slot ranges low, because clients have to read every range. If that
-does not balance the primaries, the big slots are placed first, and other slots move to make room for them. No
-slot moves twice.
+A slot's "size" is its amount of the measure being balanced: keys, memory or load. A slot cannot be split, and
+a single slot may hold more than a whole share.
+
+A primary's excess moves in runs of adjacent slots. This keeps the number of slot ranges low, which matters
+because clients have to read every range. If moving runs does not balance the primaries, the big slots are
+placed first, and other slots move to make room for them. No slot moves twice.
 """
 
 from __future__ import annotations
@@ -21,17 +23,19 @@ from clusterboot.errors import Problem, refusal
 from clusterboot.topology.model import Balance
 
 # How far a primary may deviate from its share before any slots move, in percent. Measurements vary by a
-# percent or two, and load measurements by more.
+# percent or two, and load measurements vary more.
 _TRIGGER_PERCENT: Mapping[str, int] = {"keys": 10, "memory": 10, "load": 20}
 # Once slots move, the aim is to bring every primary within this many percent of its share.
 _AIM_PERCENT = 5
-# Every slot counts for a little, even if it is empty. Over all slots, this adds this fraction to the total.
+# Every slot gets a small base size, even if it is empty. The base sizes add up to this fraction of the total.
 _BASE_FRACTION = 0.01
 # The minimum size at which a slot is reported as too big. Any primary has room for a smaller slot.
 _MIN_OVERSIZED: Mapping[str, int] = {"keys": 1000, "memory": 1_000_000, "load": 0}
-# A primary's excess load is split into about this many runs of slots. Runs with little data move first.
+# When balancing by load, a primary's excess is split into about this many runs of slots. Runs with little
+# data move first.
 _RUNS_PER_SOURCE = 16
-# A further round may improve the result if slots are as big as shares, or if a primary is retiring.
+# Max rounds of balancing. A further round may improve the result if slots are as big as shares, or if a
+# primary is retiring.
 _MAX_ROUNDS = 5
 
 # How much each remaining primary should hold, relative to the other primaries.
@@ -39,7 +43,11 @@ _Weights = Mapping[str, float]
 
 
 class SlotUsage(NamedTuple):
-    """The keys, estimated bytes and µs of CPU time of each nonempty slot. `by` is the measure to balance."""
+    """What each nonempty slot holds and uses.
+
+    `keys` has the number of keys, `memory` has the estimated bytes, and `load` has the CPU time in µs. `by`
+    names the measure to balance.
+    """
 
     by: Balance
     keys: Mapping[int, int]
@@ -89,14 +97,14 @@ def moves_by_contents(
     """Return the moves that bring each primary as close to its share as whole slots allow.
 
     `owned` holds every primary's slots, including primaries that are retiring or empty. `weights` holds the
-    shares of the primaries that remain.
+    weights of the primaries that remain.
     """
     before = [""] * SLOT_COUNT  # each slot's owner
     for name, slots in owned.items():
         for slot in slots:
             before[slot] = name
     names = list(owned)
-    tolerance = _TRIGGER_PERCENT[contents.by] / 100
+    tolerance = _TRIGGER_PERCENT[contents.by] / 100  # as a fraction of a share, like `max_fill`
     owners = before
     for _ in range(_MAX_ROUNDS):
         best = _Round(owners, names, weights, contents, big_first=False)
@@ -142,7 +150,7 @@ def no_stats_refusal(view: View) -> Problem:
 
 
 def oversized_slots(weights: Iterable[float], contents: SlotUsage) -> list[int]:
-    """Return the slots that are too big for any primary's share, even with the tolerance. Biggest first."""
+    """Return the slots that exceed even the largest share by more than `_AIM_PERCENT`, biggest first."""
     sizes = contents.sizes
     shares = list(weights)
     total_with_tolerance = (1 + _AIM_PERCENT / 100) * sum(sizes.values())
@@ -163,26 +171,27 @@ class _Round:
     ) -> None:
         self._weights = weights
         sizes = contents.sizes
-        # Empty slots are also distributed, because clients may fill them later.
+        # Pad every slot's size, so that empty slots are distributed too. Clients may fill them later.
         base_size = sum(sizes.values()) * _BASE_FRACTION / SLOT_COUNT
-        self._sizes = [sizes.get(slot, 0) + base_size for slot in range(SLOT_COUNT)]
-        self._unit_share = sum(self._sizes) / sum(weights.values())  # for a weight of 1
-        self._data_sizes = contents.memory if contents.by == "load" else contents.sizes
+        self._padded_sizes = [sizes.get(slot, 0) + base_size for slot in range(SLOT_COUNT)]
+        self._unit_share = sum(self._padded_sizes) / sum(weights.values())  # the share for a weight of 1
+        # How much data a slot's move would copy. This differs from the slot's size when balancing by load.
+        self._data_by_slot = contents.memory if contents.by == "load" else contents.sizes
         self._runs_per_source = _RUNS_PER_SOURCE if contents.by == "load" else 1
         self.owners = list(owners)
         if big_first:
             self._place_big_slots()
         self._totals = self._current_totals(names)
         self._goals = self._goal_totals()
-        # Retiring primaries must end up with no slots, and every other primary with some.
+        # Moves are forced if a retiring primary still has slots, or if a remaining primary has none.
         forced = set(self.owners) != weights.keys()
         trigger = _TRIGGER_PERCENT[contents.by]
         if forced or any(self._percent_off(name) > trigger for name in names):
             unchanged = list(self.owners)
             imbalance_before = self._imbalance()
             smallest_goal = min(self._goals[name] for name in weights)
-            tolerance = smallest_goal * _AIM_PERCENT / 100
-            self._slack = tolerance / 4  # how far one run of slots may miss its size
+            tolerance = smallest_goal * _AIM_PERCENT / 100  # in the same unit as the slot sizes
+            self._max_run_error = tolerance / 4  # how far a run of slots may be from the wanted size
             self._balance()
             gain = imbalance_before - self._imbalance()
             if not forced and gain < tolerance:
@@ -193,21 +202,21 @@ class _Round:
 
     def _current_totals(self, names: Iterable[str]) -> dict[str, float]:
         totals = dict.fromkeys(names, 0.0)
-        for name, size in zip(self.owners, self._sizes, strict=True):
+        for name, size in zip(self.owners, self._padded_sizes, strict=True):
             totals[name] += size
         return totals
 
     def _goal_totals(self) -> dict[str, float]:
         """Return the total that each primary should end up with.
 
-        A primary that owns a slot bigger than any share keeps only that slot, and is added to `_dedicated`.
-        The other primaries share the rest.
+        If a primary owns a slot that is bigger than any share, the primary keeps only that slot. Such a
+        primary is added to `_dedicated`. The other primaries share the rest.
         """
         self._dedicated: set[str] = set()
         sharing = dict(self._weights)
-        total = sum(self._sizes)
+        total = sum(self._padded_sizes)
         goals = dict.fromkeys(self._totals, 0.0)
-        biggest_first = sorted(zip(self._sizes, self.owners, strict=True), reverse=True)  # size, then owner
+        biggest_first = sorted(zip(self._padded_sizes, self.owners, strict=True), reverse=True)
         for size, name in biggest_first:
             biggest_share = total * max(sharing.values()) / sum(sharing.values())
             if len(sharing) == 1 or size <= biggest_share:
@@ -233,12 +242,15 @@ class _Round:
         return sum(abs(self._totals[name] - goal) for name, goal in self._goals.items())
 
     def _place_big_slots(self) -> None:
-        """Assign the big slots, biggest first. A slot is big if it exceeds the smallest share's tolerance."""
+        """Assign the big slots, biggest first.
+
+        A slot is big if its size is at least `_AIM_PERCENT` percent of the smallest share.
+        """
         weights = self._weights
         headroom = 1 + _AIM_PERCENT / 100
         min_size = self._unit_share * min(weights.values()) * _AIM_PERCENT / 100
         placed = dict.fromkeys(weights, 0.0)
-        biggest_first = sorted(zip(self._sizes, range(SLOT_COUNT), strict=True), reverse=True)  # size, slot
+        biggest_first = sorted(zip(self._padded_sizes, range(SLOT_COUNT), strict=True), reverse=True)
         for size, slot in biggest_first:
             if size < min_size:
                 break
@@ -257,10 +269,10 @@ class _Round:
         return min(self._weights, key=lambda name: (totals[name] + size) / self._weights[name])
 
     def _balance(self) -> None:
-        tolerance = {name: goal * _AIM_PERCENT / 100 for name, goal in self._goals.items()}
+        slack_by_name = {name: goal * _AIM_PERCENT / 100 for name, goal in self._goals.items()}
         for name in self._dedicated:
-            tolerance[name] = 0
-        to_send, to_receive = amounts_to_move(self._totals, self._goals, tolerance)
+            slack_by_name[name] = 0
+        to_send, to_receive = amounts_to_move(self._totals, self._goals, slack_by_name)
         for name in sorted(to_send, key=lambda name: to_send[name], reverse=True):
             remaining = self._move_off(name, to_send[name], to_receive)
             is_retiring = name not in self._weights
@@ -269,8 +281,8 @@ class _Round:
 
     def _move(self, slots: Iterable[int], target: str) -> None:
         for slot in slots:
-            self._totals[self.owners[slot]] -= self._sizes[slot]
-            self._totals[target] += self._sizes[slot]
+            self._totals[self.owners[slot]] -= self._padded_sizes[slot]
+            self._totals[target] += self._padded_sizes[slot]
             self.owners[slot] = target
 
     def _move_off(self, source: str, amount: float, to_receive: dict[str, float]) -> list[int]:
@@ -278,23 +290,23 @@ class _Round:
         remaining = [slot for slot, name in enumerate(self.owners) if name == source]
         final_total = self._totals[source] - amount
         run_size = amount / self._runs_per_source
-        negligible = 0 if source in self._dedicated else self._slack
+        negligible = 0 if source in self._dedicated else self._max_run_error
         while to_receive:
-            # Empty primaries come first, because the slots that fit anywhere may run out.
+            # Serve the empty primaries first, because the source may run out of slots that are small enough.
             empty_targets = [name for name in to_receive if self._totals[name] == 0]
             candidates = empty_targets or list(to_receive)
             target = max(candidates, key=lambda name: to_receive[name])
             room = min(self._totals[source] - final_total, to_receive[target])
             if room <= negligible:
                 break
-            tolerance = min(self._slack, room / 4)
-            least = min(run_size, room) - tolerance
-            most = room + tolerance
+            margin = min(self._max_run_error, room / 4)
+            least = min(run_size, room) - margin
+            most = room + margin
             run = self._best_run(remaining, least, most, target)
             if not run:
                 break
             self._move(run, target)
-            to_receive[target] -= sum(self._sizes[slot] for slot in run)
+            to_receive[target] -= sum(self._padded_sizes[slot] for slot in run)
             remaining = [slot for slot in remaining if self.owners[slot] == source]
         return remaining
 
@@ -305,18 +317,18 @@ class _Round:
         no run qualifies, return the biggest run below `most`.
         """
         # Running totals: the size of remaining[start:stop] is size_sums[stop] - size_sums[start].
-        size_sums = [0.0, *accumulate(self._sizes[slot] for slot in remaining)]
-        data_sums = [0, *accumulate(self._data_sizes.get(slot, 0) for slot in remaining)]
+        size_sums = [0.0, *accumulate(self._padded_sizes[slot] for slot in remaining)]
+        data_sums = [0, *accumulate(self._data_by_slot.get(slot, 0) for slot in remaining)]
         best_cost: tuple[bool, float] | None = None
         best_added_ranges = 0
         best_slice = slice(0, 0)
-        end = 0  # where the shortest run from `start` that reaches `least` stops
+        shortest_stop = 0  # remaining[start:shortest_stop] is the shortest run that reaches `least`, if any
         for start in range(len(remaining)):
-            while end < len(remaining) and size_sums[end] - size_sums[start] < least:
-                end += 1
-            stop = end
-            if size_sums[end] - size_sums[start] > most:
-                stop -= 1
+            while shortest_stop < len(remaining) and size_sums[shortest_stop] - size_sums[start] < least:
+                shortest_stop += 1
+            stop = shortest_stop
+            if size_sums[shortest_stop] - size_sums[start] > most:
+                stop -= 1  # the last slot makes the run too big
             if stop <= start:
                 continue
             size = size_sums[stop] - size_sums[start]
@@ -337,7 +349,11 @@ class _Round:
         return remaining[best_slice]
 
     def _ranges_added(self, low: int, high: int, target: str) -> int:
-        """Return how many ranges a move adds: each end is cut from the source's, or joins the target's."""
+        """Return how many ranges are added if the slots from `low` to `high` move to `target`.
+
+        An end of the run adds a range if the source keeps the slot next to it. An end removes a range if the
+        target already owns the slot next to it.
+        """
         neighbors = [self.owners[slot] for slot in (low - 1, high + 1) if 0 <= slot < SLOT_COUNT]
         source = self.owners[low]
         ends_cut = neighbors.count(source)
@@ -347,8 +363,8 @@ class _Round:
     def _drain(self, remaining: Iterable[int]) -> None:
         """Move a retiring primary's last slots. Small slots go to the owner of the preceding slot."""
         for slot in remaining:
-            size = self._sizes[slot]
-            target = self.owners[slot - 1]
-            if target not in self._weights or size > self._slack:
+            size = self._padded_sizes[slot]
+            target = self.owners[slot - 1]  # for slot 0, this wraps around to the owner of the last slot
+            if target not in self._weights or size > self._max_run_error:
                 target = self._emptiest(self._totals, size)
             self._move([slot], target)

@@ -1,4 +1,4 @@
-"""Finds the nodes that must have their keys on disk before steps give up another copy. Pure."""
+"""Finds the nodes that must save their keys to disk before a plan gives up another copy of the keys. Pure."""
 
 from __future__ import annotations
 
@@ -9,7 +9,11 @@ from clusterboot.core.plan.steps import Detach, Failover, Replicate, Reset, Step
 
 
 def keepers(steps: Sequence[Step], views: Views) -> set[str]:
-    """Return the nodes whose files count once `steps` are done, in place of those that count now."""
+    """Return the nodes that must have their keys on disk before `steps` run.
+
+    Once the steps are done, the cluster depends on these nodes' files in place of other nodes' files. A
+    replica that takes over is such a node. So is a node that has the same keys as a node that gets emptied.
+    """
     successors = {step.node for step in steps if isinstance(step, Failover)}
     if not any(view.key_count for view in views.values()):
         return successors
@@ -26,7 +30,7 @@ def serving_nodes(views: Views) -> set[str]:
 
 
 def _empties_node(step: Step, views: Views) -> bool:
-    """Return whether a step empties its node's files, or replaces them with another shard's."""
+    """Return whether a step empties its node's files, or replaces their contents with another shard's."""
     if isinstance(step, Replicate):
         return views[step.node].me.primary_id != views[step.primary].id
     return isinstance(step, Detach | Reset) and step.node in views
@@ -36,14 +40,18 @@ def _nodes_with_same_keys(view: View, views: Views) -> set[str]:
     primary = views.primary_of(view)
     if primary.me.slots:
         return views.shard_of(primary)
-    # A killed run may have moved its keys, and no node records where they went.
+    # This primary has no slots, but a killed run may have moved the primary's keys to other shards. No node
+    # records where the keys went, so any serving node may have them.
     if _may_have_had_keys(primary):
         return serving_nodes(views)
     return set()
 
 
 def _may_have_had_keys(view: View) -> bool:
-    """Return whether a node is a primary without slots that has owned some, or whose keys were merged."""
+    """Return whether a node without slots is a primary that may have had keys.
+
+    Either the primary may have owned slots, or its keys may have been merged into other nodes.
+    """
     if view.me.is_replica:
         return False
     knows_only_itself = len(view.peers) == 1

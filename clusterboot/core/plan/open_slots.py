@@ -2,8 +2,9 @@
 
 A primary's own line in CLUSTER NODES shows the state of each open slot: MIGRATING on the source and IMPORTING
 on the target. Redis loses this state when the source or target fails over. So decisions depend on which
-primary owns the slot, and which other primary has keys in it. Clients can reach the keys on the owner and on
-the target that the owner redirects them to. Keys on any other primary are called leftovers.
+primary owns the slot, and which other primary has keys in the slot. Clients can reach the keys on the owner.
+If the owner redirects clients to a target, they can reach the keys on that target too. Keys on any other
+primary are called leftovers.
 """
 
 from __future__ import annotations
@@ -93,7 +94,10 @@ KeyCounts = Mapping[str, Mapping[int, int]]
 
 
 class SetOwner(NamedTuple):
-    """Tell `node` that `owner_id` owns `slots`, because `node` lists another owner or is still MIGRATING."""
+    """Tell `node` that `owner_id` owns `slots`.
+
+    This step is needed if `node` lists another owner, or if it still has the slots as MIGRATING.
+    """
 
     node: str
     owner_id: str
@@ -108,7 +112,10 @@ class SetStable(NamedTuple):
 
 
 class Leftover(NamedTuple):
-    """Keys in `slots` on `node` that clients cannot reach. The valid keys are on `valid_on`, owner first."""
+    """Keys on `node` that clients cannot reach. The keys belong to `slots`.
+
+    `valid_on` names the nodes that have the valid keys of these slots, starting with the owner.
+    """
 
     node: str
     valid_on: tuple[str, ...]
@@ -116,10 +123,10 @@ class Leftover(NamedTuple):
 
 
 class Settlement(NamedTuple):
-    """The steps that finish all open slots, in field order. If there are `problems`, nothing may be changed.
+    """The steps that finish all open slots. If there are `problems`, nothing may be changed.
 
-    `add_slots` assigns unowned slots to the node that has their keys. `moves` sends a slot's remaining keys
-    to the target that already has some of them.
+    The steps run in the order of the fields. `add_slots` assigns unowned slots to the node that has their
+    keys. `moves` sends a slot's remaining keys to the target that already has some of them.
     """
 
     add_slots: tuple[AddSlots, ...] = ()
@@ -138,8 +145,9 @@ def open_slots(views: Views) -> Slots:
 def stale_open_slots(views: Views) -> dict[str, Slots]:
     """Return, by replica name, the slots that are open on a replica but not on its primary.
 
-    Valkey 8 replicates SETSLOT, so replicas have their primary's open slots. A replica that was unreachable
-    when the move finished keeps them, as does a primary that comes back as a replica. No sync closes them.
+    Valkey 8 replicates SETSLOT, so replicas have their primary's open slots. If a replica was unreachable
+    when the move finished, the slots stay open on that replica. They also stay open on a primary that comes
+    back as a replica. No sync closes them.
     """
     primaries = {view.id: view for view in views.primaries}
     stale_by_replica = {}
@@ -155,7 +163,10 @@ def stale_open_slots(views: Views) -> dict[str, Slots]:
 
 
 def confirmed_stale_slots(before: Views, after: Views) -> dict[str, Slots]:
-    """Return the `stale_open_slots` of both looks. During a move, the open slots change between looks."""
+    """Return the slots that are `stale_open_slots` in both looks.
+
+    One look is not enough, because the open slots keep changing during a move.
+    """
     later = stale_open_slots(after)
     confirmed = {}
     for name, earlier in stale_open_slots(before).items():
@@ -217,8 +228,8 @@ def move_state(views: Views) -> tuple[object, ...]:
 def was_slot_opened(before: Views, after: Views) -> bool:
     """Whether a slot was opened between two looks.
 
-    A slot that was closed does not count, because a node may have just learned of an earlier move. Neither
-    does a slot whose source or target has changed, since Valkey 8 updates those after a failover
+    Closing a slot does not count, because a node may have just learned of an earlier move. A change of an
+    open slot's source or target does not count either, because Valkey 8 updates those after a failover
     (clusterUpdateSlotsConfigWith).
     """
 
@@ -234,9 +245,10 @@ def was_slot_opened(before: Views, after: Views) -> bool:
 
 
 def plan_settlement(views: Views, keys: KeyCounts, merged: Container[str] = ()) -> Settlement:
-    """Return the steps for open and disputed slots and for leftover keys. `keys` covers all primaries.
+    """Return the steps that settle open slots, disputed slots and leftover keys.
 
-    `merged` names the nodes whose keys came from their own disks, so their open slots do not show a move.
+    `keys` covers all primaries. `merged` names the nodes whose keys came from their own disks. An open slot
+    on such a node is no sign of a move.
     """
     return _Planner(views, keys, merged).settlement()
 
@@ -260,17 +272,17 @@ class _Planner:
         self._merged = merged
         self._name_by_id = views.name_by_id
         owned = _slots_by_owner(views)
-        self._owners: dict[int, str] = {}
+        self._owner_by_slot: dict[int, str] = {}
         for node_id, slots in owned.items():
             for slot in slots:
-                self._owners[slot] = self._name_by_id[node_id]
+                self._owner_by_slot[slot] = self._name_by_id[node_id]
         self._absent_owners = [peer for peer in views.lines if peer.id not in self._name_by_id and peer.slots]
         self._primaries = [view.name for view in views.primaries]
         # Both map a node and a slot to the ID of the node at the other end of the move.
         self._migrating = {view.name: dict(view.me.migrating) for view in views.primaries}
         self._importing = {view.name: dict(view.me.importing) for view in views.primaries}
-        # Maps each decision to its slots. A key is a step class or problem function, followed by all of its
-        # arguments except for the slots.
+        # Maps each decision to its slots. A decision is a tuple. Its first item is a step class, or a
+        # function that returns a problem. The other items are the arguments of that call, except the slots.
         self._decisions: defaultdict[tuple[Any, ...], list[int]] = defaultdict(list)
 
     def settlement(self) -> Settlement:
@@ -279,12 +291,13 @@ class _Planner:
         opened = open_slots(views)
         with_keys_elsewhere = []
         for name, counts in self._keys.items():
-            with_keys_elsewhere += [slot for slot in counts if self._owners.get(slot) != name]
+            with_keys_elsewhere += [slot for slot in counts if self._owner_by_slot.get(slot) != name]
         undecided = opened | disputed_slots(views) | Slots.from_numbers(with_keys_elsewhere)
         for name, stale in stale_open_slots(views).items():
             to_close = stale - undecided
             if to_close:
-                # A primary accepts STABLE even if the slot is closed, and propagates it to its replicas.
+                # Send STABLE to the replica's primary. A primary accepts STABLE even if the slot is closed,
+                # and propagates the command to its replicas.
                 primary = views.primary_of(views[name])
                 self._decisions[SetStable, primary.name].extend(to_close)
         for slot in undecided:
@@ -317,9 +330,10 @@ class _Planner:
         )
 
     def _plan_slot(self, slot: int, *, is_open: bool) -> None:
-        owner = self._owners.get(slot)
+        owner = self._owner_by_slot.get(slot)
         if owner is None:
-            # The owner lost the slot through DELSLOTS, or through a SETSLOT NODE that the target never got.
+            # The previous owner lost the slot through DELSLOTS, or it ran a SETSLOT NODE that the target
+            # never got.
             owner = self._new_owner(slot)
             absent_ids = self._absent_ids(slot)
             if absent_ids:
@@ -331,29 +345,32 @@ class _Planner:
         if is_open:
             self._plan_open_slot(slot, owner)
             return
-        # Skip any node that still claims the slot, because it deletes its keys when it learns of the owner.
+        # Skip any node that still claims the slot. Such a node deletes its keys in the slot when it learns
+        # of the real owner.
         others = self._others_with_keys(slot, owner)
         with_keys = [name for name in others if not self._claims(name, slot)]
         promoted = [name for name in with_keys if was_promoted(self._views[name])]
         if promoted and was_promoted(self._views[owner]):
-            # The source and target of a move may both have failed over and lost its state, so finish it.
+            # A move's source and target may both have failed over, which loses the MIGRATING and IMPORTING
+            # states. So treat this as an unfinished move, and finish the move.
             self._decisions[MoveSlots, owner, promoted[0]].append(slot)
             with_keys.remove(promoted[0])
         self._add_leftovers(slot, valid_on=(owner,), with_keys=with_keys)
 
     def _plan_open_slot(self, slot: int, owner: str) -> None:
-        """Decide on an open slot. Its keys go to the one other primary that already has some of them."""
+        """Decide on an open slot. If one other primary has received some of its keys, move the rest there."""
         with_keys = self._others_with_keys(slot, owner)
         importers = [name for name, slots in self._importing.items() if slot in slots and name != owner]
         target_id = self._migrating[owner].get(slot)
         named_target = self._shard_primary(target_id) if target_id else None
         # If the MIGRATING target is no longer known, assume that a node with keys is its promoted replica.
         lost_target_id = None if named_target else target_id
-        # Ignore an IMPORTING state that does not name the owner. It remains from an interrupted deletion of
-        # leftovers (`moves.half_moved_slots`), not from a move.
         receivers = [name for name in importers if name not in self._merged]
         if not target_id:
-            # A source of None is not currently a primary, so the owner may have taken over from it.
+            # The owner is not MIGRATING, so ignore an importer that names another primary as its source. That
+            # state remains from an interrupted deletion of leftovers (`moves.half_moved_slots`), not from a
+            # move. Keep an importer whose source is not currently a primary (None), because the owner may
+            # have taken over from that source.
             receivers = [name for name in receivers if self._source_of(name, slot) in (None, owner)]
         if lost_target_id:
             targets = with_keys
@@ -389,16 +406,17 @@ class _Planner:
             self._decisions[MoveSlots, owner, target].append(slot)
 
     def _source_of(self, importer: str, slot: int) -> str | None:
-        """Return the source that a node imports a slot from, or None if it is not currently a primary."""
+        """Return the node from which `importer` imports a slot, or None if that node is not a primary now."""
         name = self._name_by_id.get(self._importing[importer][slot])
         if name is None or self._views[name].me.is_replica:
             return None
         return name
 
     def _absent_ids(self, slot: int) -> tuple[str, ...]:
-        """Return the IDs of nodes without a view that may have keys in a slot that no other node serves.
+        """Return the IDs of the absent nodes that may have keys in an unowned slot.
 
-        Such a node is either listed as the slot's owner or named as the source or target of its move.
+        A node is absent if there is no view of it. It may have keys if it is listed as the slot's owner, or
+        if it is named as the source or target of the slot's move.
         """
         ids = [peer.id for peer in self._absent_owners if slot in peer.slots]
         ids += [targets[slot] for targets in self._migrating.values() if slot in targets]
@@ -409,8 +427,8 @@ class _Planner:
     def _new_owner(self, slot: int) -> str:
         """Return the node that should get an unowned slot.
 
-        If the source has keys in the slot, it gets the slot and the move continues. Otherwise the node with
-        the most keys gets it or, if no node has any, the node that is importing it.
+        If the source of the move has keys in the slot, the source gets the slot and the move continues.
+        Otherwise, the node with the most keys gets the slot. If no node has keys in it, the importer gets it.
         """
         sources = {name for name, slots in self._migrating.items() if slot in slots}
         importers = [name for name, slots in self._importing.items() if slot in slots]
@@ -449,7 +467,8 @@ class _Planner:
     def _announce_owner(self, slot: int, owner: str) -> None:
         """Announce a slot's owner to nodes that list a different owner or have a stale MIGRATING state.
 
-        A node that has not met the owner yet would reject the command. It learns the owner when they meet.
+        Nodes that have not met the owner yet are skipped, because they would reject the command. They learn
+        who owns the slot when they meet the owner.
         """
         owner_id = self._views[owner].id
         for name in self._primaries:
@@ -460,7 +479,7 @@ class _Planner:
                 self._decisions[SetOwner, name, owner_id].append(slot)
 
     def _shard_primary(self, node_id: str) -> str | None:
-        """Return the node's name if it is a primary, its primary's name if it is a replica, or None."""
+        """Return the name of the primary in a node's shard, or None if the node or its primary is unknown."""
         name = self._name_by_id.get(node_id)
         if name is None:
             return None

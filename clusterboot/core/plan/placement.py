@@ -2,10 +2,12 @@
 
 A node that already has a place (its role, primary and slots) keeps it.
 
-Primaries are spread across zones, then across hosts. Replicas are distributed evenly, each in a different
-zone from its primary or, failing that, on a different host. Slots assigned in the topology go to their nodes,
-and served slots stay where they are. Primaries without slots share the rest by weight. With mixed versions,
-no replica runs an older version than its primary, if that can be avoided.
+Primaries are spread across zones, then across hosts. Replicas are distributed evenly. Each replica is placed
+in a different zone from its primary or, failing that, on a different host. With mixed versions, no replica
+runs an older version than its primary, if that can be avoided.
+
+Slots that the topology assigns to a node go to that node, and served slots stay where they are. Primaries
+without slots share the rest by weight.
 """
 
 from __future__ import annotations
@@ -102,7 +104,8 @@ def placement_of(topology: Topology, places: Places, formats: RdbFormats) -> Pla
 def primary_count(topology: Topology) -> int:
     """Return how many primaries the topology asks for, including those with `slots: none`.
 
-    This is `primaries` if it is set, the number of declared primaries if every node has a role, and otherwise
+    If the topology sets `primaries`, that number applies, plus the nodes with `slots: none`. Otherwise, if
+    every node has a role, the declared primaries are counted. Otherwise, the result is
     `nodes // (1 + replicas)`. A node that is declared as a replica never counts.
     """
     nodes = topology.nodes
@@ -131,7 +134,10 @@ def declared_primaries(topology: Topology) -> set[str]:
 
 
 def fresh_primaries(topology: Topology, formats: RdbFormats) -> set[str]:
-    """Return the primaries for fresh nodes: the declared ones, then more spread across zones and hosts."""
+    """Return the primaries for a cluster of fresh nodes.
+
+    The declared primaries are always included. The other primaries are spread across zones and hosts.
+    """
     declared = declared_primaries(topology)
     undeclared = [node for node in topology.nodes if node.name not in declared and not declared_role(node)]
     taken = [node for node in topology.nodes if node.name in declared]
@@ -167,8 +173,8 @@ def _live_primaries(topology: Topology, current: Places, planned: set[str], form
         node for node in topology.nodes if node.name in replicated or declared_role(node) != "replica"
     ]
 
-    # The primaries chosen for fresh nodes come first, so that an interrupted run continues as planned. A node
-    # whose replica has taken over comes last, so that the failover is not undone if the node returns empty.
+    # Prefer the planned primaries, so that an interrupted run continues as planned. But if a node's replica
+    # has taken over, put that node last. Otherwise, the failover would be undone if the node returns empty.
     def drawbacks(node: Node) -> tuple[bool, bool, bool]:
         was_replaced = node.name in replaced
         is_undeclared = node.name not in declared
@@ -196,7 +202,11 @@ def _live_primaries(topology: Topology, current: Places, planned: set[str], form
 def _primary_choices(
     candidates: Sequence[Node], taken: Sequence[Node], count: int, formats: RdbFormats
 ) -> Iterator[list[str]]:
-    """Yield choices of `count` primaries: first by zone and host alone, then preferring older versions."""
+    """Yield possible choices of `count` primaries.
+
+    The first choice considers only zones and hosts. With mixed versions, choices that prefer older versions
+    follow.
+    """
     yield [node.name for node in spread.pick_evenly(candidates, taken, count)]
     if not formats:
         return
@@ -210,7 +220,7 @@ def _primary_choices(
 
 
 def _can_replicate(topology: Topology, primaries: set[str], current: Places, formats: RdbFormats) -> bool:
-    """Whether every replica that still needs a primary can get one with a compatible version."""
+    """Whether the replicas that still need a primary can all get a primary with a compatible version."""
     if not formats:
         return True
     fixed = _fixed_primary_of(topology, primaries, current)
@@ -222,7 +232,10 @@ def _can_replicate(topology: Topology, primaries: set[str], current: Places, for
 
 
 def _current_primary_of(topology: Topology, primaries: set[str], current: Places) -> dict[str, str]:
-    """Return the current primary of each existing replica, and of each former primary after a failover."""
+    """Return the current primary of each existing replica.
+
+    The result also has each former primary whose declared replica (`replica_of`) has taken over.
+    """
     # A replica whose primary is unknown maps to itself.
     current_primary_of = {
         name: place.primary or name for name, place in current.items() if place.role == "replica"
@@ -232,7 +245,7 @@ def _current_primary_of(topology: Topology, primaries: set[str], current: Places
             continue
         has_taken_over = node.name in primaries and node.replica_of not in primaries
         if has_taken_over:
-            # If a primary came back empty, the node that took over from it is now its primary.
+            # The former primary may have come back empty. Its primary is now the node that took over from it.
             current_primary_of.setdefault(node.replica_of, node.name)
     return current_primary_of
 
@@ -240,7 +253,7 @@ def _current_primary_of(topology: Topology, primaries: set[str], current: Places
 def _assign_slots(
     topology: Topology, primaries: set[str], current: Places, planned: set[str], elsewhere: Slots
 ) -> dict[str, Slots]:
-    """Return every primary's slots: those that it already owns, plus its share of the unassigned slots.
+    """Return every primary's slots: the slots that it already owns, plus its share of the unserved slots.
 
     `planned` holds the primaries that would be chosen for fresh nodes. If one of them is not in `primaries`,
     another primary gets its share.
@@ -255,14 +268,15 @@ def _assign_slots(
     for name, whole_share in planned_slots.items():
         primary = current_primary_of.get(name, name)
         share = whole_share & unserved
-        # A node that took over inherits the share, unless it has a share of its own.
+        # A node that took over from `name` inherits this share, unless that node has a share of its own.
         has_other_share = primary != name and primary in planned_slots
         if primary in primaries and not has_other_share:
             served[primary] = served.get(primary, NO_SLOTS) | share
         else:
             unassigned |= share
     if unassigned:
-        # Other nodes became primaries in place of the planned ones, and get their shares.
+        # Some planned primaries did not become primaries. Their shares go to the primaries without slots or,
+        # if there are none, to all primaries.
         names = [node.name for node in topology.nodes if node.name in primaries]
         slotless = [name for name in names if not served.get(name)]
         substitutes = slotless or names
@@ -273,7 +287,10 @@ def _assign_slots(
 
 
 def _fixed_primary_of(topology: Topology, primaries: set[str], current: Places) -> dict[str, str]:
-    """Return the primary of each replica that already exists or whose primary the topology names."""
+    """Return the primary of each replica that cannot be placed freely.
+
+    Such a replica either exists already, or has a `replica_of` in the topology.
+    """
     current_primary_of = _current_primary_of(topology, primaries, current)
     replicas = [node for node in topology.nodes if node.name not in primaries]
     primary_of = {
@@ -331,7 +348,10 @@ def few_primaries_warnings(count: int) -> Iterator[Problem]:
 def _warnings(
     topology: Topology, slots: Mapping[str, Slots], primary_of: Mapping[str, str], formats: RdbFormats
 ) -> Iterator[Problem]:
-    """Yield warnings about a valid but weak placement. `slots` is by primary, `primary_of` by replica."""
+    """Yield warnings about a valid but weak placement.
+
+    `slots` has each node's slots, and `primary_of` has each replica's primary.
+    """
     nodes = {node.name: node for node in topology.nodes}
     primaries = [name for name in nodes if name not in primary_of]
     yield from few_primaries_warnings(len(primaries))

@@ -1,4 +1,4 @@
-"""Warns about replicas in their primary's zone or on its host, and says how to separate them. Pure."""
+"""Warns about replicas that share a zone or host with their primary, and says how to separate them. Pure."""
 
 from __future__ import annotations
 
@@ -35,7 +35,10 @@ def shared_domain_warnings(
 def rebalance_hint(
     domain: str, topology: Topology, before: Mapping[str, str], after: Mapping[str, str]
 ) -> str:
-    """Return the hint to rebalance, or "" if that does not help. Both maps have each replica's primary."""
+    """Return the hint to rebalance, or "" if rebalancing does not help.
+
+    `before` and `after` map each replica to its primary, before and after the rebalance.
+    """
     sharing_after = _replicas_sharing(domain, topology, after)
     sharing_before = _replicas_sharing(domain, topology, before)
     is_improvement = len(sharing_after) < len(sharing_before)
@@ -72,7 +75,10 @@ def _pairs(topology: Topology, primary_of: Mapping[str, str]) -> list[tuple[Node
 def _unpin_hint(
     domain: str, topology: Topology, primary_of: Mapping[str, str], formats: RdbFormats
 ) -> str | None:
-    """Return the edit that frees the replicas if only `replica_of` keeps them in place, otherwise None."""
+    """Return the hint to remove `replica_of`, or None if that would not separate all the replicas.
+
+    A replica with `replica_of` is pinned: a rebalance does not give it another primary.
+    """
     pairs = _pairs(topology, primary_of)
     pinned = [replica.name for replica, _ in pairs if replica.replica_of]
     if not pinned:

@@ -1,11 +1,11 @@
 """Computes the fewest moves that make the slot distribution match the topology. Pure.
 
-A primary should own either exactly the slots that the topology assigns to it, or a share of the remaining
-slots according to its weight. A retiring primary should own none. A primary within 2% of its share is left
-alone, unless other primaries cannot reach their shares without it.
+If the topology assigns slots to a primary, the primary should own exactly those slots. The other primaries
+should share the remaining slots by weight. A retiring primary should own none. A primary within 2% of its
+share is left alone, unless other primaries need it to give or take slots to reach their shares.
 
-The shares fix how many slots move. The slots and their targets are chosen to leave few ranges and to involve
-few pairs of primaries, so that undoing a resize also restores the earlier ranges.
+The shares determine how many slots move. The plan chooses slots and targets that leave few ranges and involve
+few pairs of primaries. As a result, undoing a resize also restores the earlier ranges.
 
 Slots move only from primaries above their share to those below it. After an interrupted run, a new plan
 therefore moves only the rest, although it may choose other slots or targets.
@@ -25,7 +25,8 @@ from clusterboot.topology import Node
 TOLERANCE_PERCENT = 2
 """How far a primary's slot count may deviate from its share, in percent."""
 
-# Rounding the shares leaves remainders of up to this many slots, which are not worth a range or a move.
+# Rounding the shares leaves remainders of up to this many slots. Such a remainder is too small to deserve its
+# own range or its own move.
 _MAX_REMAINDER = 4
 
 SlotsOrWeights = Mapping[str, Slots | float]
@@ -56,11 +57,11 @@ def plan_moves(
     """Return the moves that produce the wanted distribution, with at most one step per pair of primaries.
 
     `owned` holds every primary's slots in topology order, including primaries that are retiring or empty. The
-    steps follow that order, by source and then by target. `tolerance` is in percent. Unless it is 0, a
-    primary may always be off by one slot, because rounding causes that much even on fresh nodes.
+    steps follow that order, by source and then by target. `tolerance` is in percent. Any tolerance above 0
+    lets a primary be off by at least one slot, because rounding causes that much even on fresh nodes.
 
     Raises ValueError if a slot does not have exactly one owner, if a primary in `wanted` is missing from
-    `owned`, or if `slot_shares` raises it.
+    `owned`, or if `slot_shares` raises ValueError.
     """
     owned_count = sum(len(slots) for slots in owned.values())
     if union(owned.values()) != ALL_SLOTS or owned_count != SLOT_COUNT:
@@ -91,7 +92,7 @@ def plan_moves(
 def _share_pool(
     pool: Mapping[str, Slots], wanted: SlotsOrWeights, tolerance: int
 ) -> dict[tuple[str, str], Slots]:
-    """Return the slots of `pool` that have to move to match the weights, by source and target."""
+    """Return the slots in `pool` that must move to match the weights, keyed by (source, target)."""
     shares = slot_shares(wanted)
     goal = {}
     slack = {}
@@ -110,7 +111,11 @@ def _share_pool(
 
 
 def _slots_to_give(slots: Slots, count: int) -> Slots:
-    """Return `count` of a source's slots: its shortest ranges, and then the upper end of the next one."""
+    """Return `count` of a source's slots.
+
+    Whole ranges are given first, starting with the shortest. The rest comes from the upper end of the next
+    range. A range is skipped if only a tiny remainder of it would be left, unless it is the last range.
+    """
 
     def shortest_then_highest(ends: tuple[int, int]) -> tuple[int, int]:
         low, high = ends
@@ -139,7 +144,10 @@ def _match(
     goal: Mapping[str, int],
     slack: Mapping[str, int],
 ) -> dict[tuple[str, str], Slots]:
-    """Return the `offered` slots by source and target, from the tidier of two drafts."""
+    """Assign the `offered` slots to targets, and return the slots keyed by (source, target).
+
+    This makes two drafts, and picks the draft with the lower total of ranges and moves.
+    """
     in_order = _Draft(pool, to_receive)
     in_order.give_in_order(offered.values())
     by_neighbors = _Draft(pool, to_receive)
@@ -165,8 +173,9 @@ class _Draft:
     """One way to distribute the slots that move."""
 
     def __init__(self, pool: Mapping[str, Slots], to_receive: Mapping[str, int]) -> None:
-        # Each slot's owner before and after the moves. The extra entry is the neighbor of slots 0 and 16383.
-        # That entry and the slots outside `pool` have the owner "", which never has room.
+        # Each slot's owner before and after the moves. The lists have one extra entry at the end. It serves
+        # as the neighbor of slot 16383 and, as index -1, of slot 0. That entry and the slots outside `pool`
+        # have the owner "", which never has room for slots.
         self._before = [""] * (SLOT_COUNT + 1)
         for name, slots in pool.items():
             for low, high in slots.ranges:
@@ -184,7 +193,7 @@ class _Draft:
         for low, high in offered.ranges:
             below = self._before[low - 1]
             above = self._before[high + 1]
-            # Each neighbor takes as many slots as it has room for. Those from `first` to `last` are left.
+            # Each neighbor takes as many slots as it has room for. The slots from `first` to `last` remain.
             first = min(low + self._room[below], high + 1)
             self._give(low, first - 1, below)
             last = max(high - self._room[above], first - 1)
@@ -194,7 +203,10 @@ class _Draft:
         return offered - Slots.of(rest)
 
     def give_in_order(self, offered: Iterable[Slots]) -> None:
-        """Fill one target after another, starting with each source's highest slots, which also move first."""
+        """Fill one target after another.
+
+        Each source gives its highest slots first, because the highest slots are also the first to move.
+        """
         # A stack of the targets that have room, with the next one at the end.
         targets = [name for name in reversed(self._room) if self._room[name]]
         for slots in offered:
@@ -209,12 +221,15 @@ class _Draft:
                     targets.pop()
 
     def absorb_remainders(self, goal: Mapping[str, int], slack: Mapping[str, int]) -> None:
-        """Keep each tiny piece together with the slots next to it, if both primaries stay close to `goal`."""
+        """Reassign each tiny piece to a primary that ends up with the source's slots next to the piece.
+
+        A piece is reassigned only if both that primary and the piece's planned target stay close to `goal`.
+        """
         planned = Counter(self._after)
         counts = planned.copy()
 
         def can_change_by(name: str, change: int) -> bool:
-            """Whether `change` may be added to a primary's entry in `counts`, which the loop updates."""
+            """Whether a primary's count may change by `change` slots. The loop below updates `counts`."""
             count = counts[name] + change
             if count <= 0 or goal[name] <= 0:
                 return False
@@ -224,7 +239,7 @@ class _Draft:
 
         for low, high, source, target in self._pieces():
             size = high - low + 1
-            # The nodes that end up with the source's slots on either side of this piece.
+            # Take the slots on either side of this piece that the source owned, and find their final owners.
             neighbors = [self._after[slot] for slot in (low - 1, high + 1) if self._before[slot] == source]
             if target in neighbors:
                 continue
@@ -281,8 +296,9 @@ def amounts_to_move(
     """Return how much each source gives and each target takes, in the order of `owned`. The totals are equal.
 
     `slack` is each primary's tolerance. A primary outside its tolerance is brought exactly to its goal. The
-    other primaries make up the difference, starting with those furthest from their goals, and never
-    overshoot. Retiring primaries end up with nothing, and empty primaries always receive something.
+    other primaries make up the difference, but never move past their own goals. The primaries furthest from
+    their goals are used first. Retiring primaries end up with nothing, and empty primaries always receive
+    something.
     """
     deficit = {name: goal[name] - amount for name, amount in owned.items()}
     established = [name for name in owned if owned[name] and goal[name]]  # neither empty nor retiring

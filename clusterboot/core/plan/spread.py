@@ -1,8 +1,10 @@
 """Spreads primaries and replicas across zones, then across hosts. Pure.
 
 Ties go to the node that comes first in the topology. With mixed versions, a replica is assigned only to a
-primary that it can replicate, as long as an even spread allows that. A node's "format" is the version of the
-data format that it writes (`nodes/versions`). The lower their `closeness`, the more distant two nodes are.
+primary that it can replicate, as long as an even spread allows that.
+
+A node's "format" is the version of the data format that it writes (`nodes/versions`). "Distance" is the
+opposite of `closeness`: two nodes are most distant if they share neither a zone nor a host.
 """
 
 from __future__ import annotations
@@ -20,12 +22,16 @@ _Pair = tuple[Node | None, Node]
 
 
 def pick_evenly(candidates: Sequence[Node], taken: Iterable[Node], count: int) -> list[Node]:
-    """Pick `count` candidates, each from the zone, and then the host, that has the fewest picks so far."""
+    """Pick `count` candidates, spread evenly across zones and then across hosts.
+
+    Each pick comes from the zone with the fewest picks so far. Within that zone, it comes from the host with
+    the fewest picks. The nodes in `taken` count as earlier picks.
+    """
     taken = list(taken)
     order = {node.name: index for index, node in enumerate(candidates)}
 
     def interleave(nodes: Sequence[Node], domain: Callable[[Node], object]) -> list[Node]:
-        """Sort `nodes` by how many nodes from the same zone or host precede them, then by topology order."""
+        """Sort `nodes` by how many earlier nodes share their `domain`. Ties go by topology order."""
         preceding = Counter(domain(node) for node in taken)
         rank: dict[str, tuple[int, int]] = {}
         for node in nodes:
@@ -51,8 +57,8 @@ def closeness(primary: Node, replica: Node | None) -> int:
 def fill_level(counts: Iterable[int], more: int) -> tuple[int, int]:
     """Distribute `more` items over `counts`, always adding to the lowest count.
 
-    Returns the height that the low counts reach, and how many of them end up one higher. Counts above that
-    height do not change. There must be at least one count.
+    Returns two numbers: the height that the low counts reach, and how many counts end up at that height plus
+    one. Counts that start above that height do not change. There must be at least one count.
     """
     sorted_counts = sorted(counts)
     total = more + sum(sorted_counts)
@@ -78,9 +84,10 @@ def assign_replicas(
     The replicas are dealt out like cards, and then swapped in pairs. The result is optimal on fresh nodes,
     and nearly optimal with existing replicas (tests/core/plan/test_placement.py tries all combinations).
 
-    `existing` counts each primary's replicas, which are the only thing that can make the result uneven.
-    `preferred` maps replicas to the primaries that they should get if the counts stay just as even. `formats`
-    is given for mixed versions, and is ignored if some replica would be left without a compatible primary.
+    `existing` has each primary's current number of replicas. Only these replicas can make the result uneven.
+    `preferred` maps a replica to the primary that it should get, provided that the counts stay just as even.
+    `formats` is given for mixed versions. It is ignored if some replica would be left without a compatible
+    primary.
     """
     if not replicas:
         return {}
@@ -112,16 +119,17 @@ def assign_replicas(
 def improved_pairs(
     pairs: Sequence[tuple[Node, Node]], primaries: Sequence[Node], fixed: Counter[str], formats: RdbFormats
 ) -> dict[str, str]:
-    """Return the best primary for each replica in `pairs`, balancing counts first and distance second.
+    """Return the best primary for each replica in `pairs`. Even counts matter most, and distance is second.
 
-    Replicas stay where they are unless a move helps. `fixed` counts each primary's other replicas.
+    Replicas stay where they are unless a move helps. `fixed` has, for each primary, the number of its
+    replicas that are not in `pairs`.
     """
     count = Counter({node.name: fixed.get(node.name, 0) for node in primaries})
     count.update(primary.name for _, primary in pairs)
     fit = VersionFit(formats, counts=count, replicas=[], height=0)  # only its `can_replicate` is used
     improved = _even_out(pairs, primaries, count, fit)
-    # Try swaps first among the replicas that must move anyway. Otherwise, if a run is interrupted, the next
-    # plan could undo its changes.
+    # Try swaps first among the replicas that must move anyway. Otherwise, after an interrupted run, the next
+    # plan could undo that run's changes.
     before = {replica.name: primary.name for replica, primary in pairs}
 
     def is_unchanged(pair: _Pair) -> bool:
@@ -135,7 +143,7 @@ def improved_pairs(
 def _even_out(
     pairs: Iterable[_Pair], primaries: Sequence[Node], count: Counter[str], fit: VersionFit
 ) -> list[_Pair]:
-    """Move replicas from the fullest primaries to those with at least two replicas fewer. Updates `count`."""
+    """Move replicas from the fullest primaries to primaries with at least two fewer. Updates `count`."""
     improved = list(pairs)
     while improved:
         highest_count = max(count[primary.name] for _, primary in improved)
@@ -163,8 +171,12 @@ def _even_out(
 def _assign_round_robin(
     replicas: Sequence[Node], primaries: Sequence[Node], count: Counter[str], fit: VersionFit
 ) -> list[_Pair]:
-    """Deal out `replicas`. In each turn, the primary with the fewest gets the replica furthest from it."""
-    # A domain is a zone, host and format. Each has a stack of replicas, with the next one at the end.
+    """Deal out `replicas`, and update `count`.
+
+    In each turn, the primary with the fewest replicas gets the replica that is most distant from it.
+    """
+    # Here, a domain is a combination of zone, host and format. Each domain has a stack of replicas, with the
+    # next replica at the end.
     stack_by_domain: dict[tuple[str | None, str, RdbFormat], list[Node]] = {}
     for node in reversed(replicas):
         domain = (node.zone, node.host, fit.formats.get(node.name))
@@ -176,7 +188,10 @@ def _assign_round_robin(
     pairs: list[_Pair] = []
 
     def furthest_then_fullest(stack: list[Node]) -> tuple[int, int, int]:
-        """Rank a stack for this turn's `primary`. Taking from the fullest leaves later ones a choice."""
+        """Rank a stack for this turn's `primary`.
+
+        Among equally distant stacks, the fullest ranks first, so that later primaries still have a choice.
+        """
         next_replica = stack[-1]
         return closeness(primary, next_replica), -len(stack), order[next_replica.name]
 
@@ -193,7 +208,7 @@ def _assign_round_robin(
                 pairs.append((replica, primary))
                 break
         stacks = [stack for stack in stacks if stack]
-        # If no replica fit, this primary gets no more turns. Giving it one would leave another replica
+        # If no replica fit, this primary is not queued again. Giving it a replica would leave another replica
         # without a compatible primary.
     return pairs
 
@@ -203,7 +218,8 @@ def _swap_for_distance(
 ) -> dict[str, str]:
     """Return each replica's primary, after swapping pairs of replicas wherever that increases the distance.
 
-    Only a primary's extra replica can be swapped with a vacancy, so that the counts stay even.
+    The lowest count of replicas is `height`. A primary with one more replica has an "extra" replica. Only
+    an extra replica can be swapped with a vacancy, so that the counts stay even.
     """
     height = min(count.values(), default=0)
     # A primary without an extra replica has a vacancy to swap with.
@@ -244,15 +260,16 @@ def _fits(fit: VersionFit, primary: Node, replica: Node | None) -> bool:
 class VersionFit:
     """Tracks whether the remaining replicas can be dealt out evenly to primaries that they can replicate.
 
-    `counts` has each primary's number of replicas. Every primary gets `height` replicas, and some one more
-    (see `fill_level`). A primary with more keeps them. Without `formats`, any node can replicate any other.
+    `counts` has each primary's number of replicas. Every primary must reach `height` replicas, and some
+    primaries get one more (see `fill_level`). A primary that already has more replicas keeps them. Without
+    `formats`, any node can replicate any other.
     """
 
     def __init__(self, formats: RdbFormats, counts: dict[str, int], replicas: list[str], height: int) -> None:
         self.formats = formats
         self._height = height
         self._unassigned = Counter(formats.get(name) for name in replicas)
-        # For each primary format: how many replicas those primaries must get, and how many they can accept.
+        # For the primaries of each format: how many more replicas they must get, and how many they can take.
         self._need: Counter[RdbFormat] = Counter()
         self._room: Counter[RdbFormat] = Counter()
         for name, count in counts.items():
@@ -277,7 +294,10 @@ class VersionFit:
         return not self.formats or rdb_readable(self.formats.get(primary), self.formats.get(replica))
 
     def try_assign(self, primary: str, replica: str, existing: int) -> bool:
-        """Assign `replica` to `primary`, which has `existing` replicas, if the rest can still be placed."""
+        """Assign `replica` to `primary` if the other replicas can still be placed. Return whether it did.
+
+        `existing` is the number of replicas that `primary` has so far.
+        """
         if not self.formats:
             return True
         if existing > self._height or not self.can_replicate(primary, replica):
@@ -320,13 +340,13 @@ def _has_enough_matches(
 def quotas_by_format(candidates: Iterable[RdbFormat], count: int) -> Iterator[dict[RdbFormat, int]]:
     """Yield how many primaries of each format to try when choosing `count` primaries from `candidates`.
 
-    Nodes with the oldest formats become primaries first. This loses nothing, because a replica that is older
-    than its primary could simply swap roles with it. Alternatives are yielded only for formats that cannot
-    read each other, and for unknown formats.
+    Nodes with the oldest formats become primaries first. This rules out no good choice, because a replica
+    that is older than its primary could simply swap roles with it. More than one result is yielded only if
+    some formats are unknown, or if some formats cannot read each other.
     """
     available = Counter(candidates)
     known = sorted(version for version in available if version is not None)
-    # A format has a rank if it reads all older formats, and all newer formats read it.
+    # A format is "ranked" if it can read all older formats, and all newer formats can read it.
     ranked = []
     for version in known:
         if all(rdb_readable(sent=min(version, other), reader=max(version, other)) for other in known):
