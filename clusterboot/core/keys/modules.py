@@ -1,7 +1,7 @@
 """Checks that keys of a module's data type move only to nodes that have the same server modules.
 
-A target rejects a key that it cannot read. Copying then fails on every attempt and leaves the slot open, and
-atomic slot migration in Redis loses the key.
+A target rejects a key that it cannot read. A move that copies the keys then fails on every attempt and leaves
+the slot open. An atomic move on Redis loses the key.
 """
 
 from __future__ import annotations
@@ -26,8 +26,8 @@ _NAME_LENGTH = 9
 _BUILT_IN_TYPE = "vectorset"
 # Keys to list, and then look up with TYPE, per batch. A batch delays other clients by a millisecond.
 _BATCH_KEYS = 1000
-# Redis 8 counts the keys of its most common types by size: "db0_distrib_sets_items:1=7,2K=3". If these counts
-# cover all keys, there are no module keys and no scan is needed.
+# For its most common types, Redis 8 reports a histogram of key sizes: "db0_distrib_sets_items:1=7,2K=3". If
+# the histograms account for all keys, there are no module keys and no scan is needed.
 _INFO_KEYSIZES: Command = ("INFO", "keysizes", "keyspace")
 _HISTOGRAM = re.compile(
     r"""
@@ -42,8 +42,8 @@ _HISTOGRAM = re.compile(
 async def module_refusals(fleet: Asker, source: View, target: View, slots: Slots) -> list[Problem]:
     """Return a refusal if `source` has module keys in `slots` and `target` lacks one of its modules.
 
-    Servers do not report which module a key belongs to, so any module key counts. Sends no queries unless a
-    module is missing or older on the target. Raises NodeFailed.
+    Servers do not report which module a key belongs to, so a key of any module causes the refusal. The nodes
+    are queried only if the target lacks a module or has an older version of it. Raises NodeFailed.
     """
     if target.hides_info:
         return []  # its modules are unknown
@@ -53,8 +53,8 @@ async def module_refusals(fleet: Asker, source: View, target: View, slots: Slots
     try:
         module_type = await _find_module_type(fleet, source, slots)
     except NodeFailed as failed:
-        # On Valkey, skip this check if the user may not read keys. If the target rejects a key, the job fails
-        # but loses no keys.
+        # On Valkey, skip this check if the user may not read keys. That is safe: if the target rejects a key,
+        # the migration job fails but loses no keys.
         if source.kind == "valkey" and failed.problems[0].cause is Cause.NO_PERMISSION:
             return []
         raise

@@ -34,7 +34,7 @@ async def read_keyspace(fleet: Asker, view: View) -> dict[int, int]:
 
 
 def parse_keyspace(reply: Reply, view: View) -> dict[int, int]:
-    """Like `read_keyspace`, for a reply to KEYSPACE."""
+    """Return the key count by database in a reply to KEYSPACE, or the counts in `view` for an error reply."""
     if isinstance(reply, Rejected):
         return dict(view.databases)
     _, keys_by_database = parse_info(reply)
@@ -53,9 +53,11 @@ async def ask_in_db(
 ) -> list[Reply]:
     """Run commands in one of a node's databases, then select 0 again.
 
-    With `asking`, the node also answers for keys in slots that it is importing. Raises NodeFailed if it
-    rejects any command but MIGRATE or RESTORE-ASKING, unless the error matches the pattern `tolerated`. If a
-    key has just moved away during a slot move, the reply for that key is None.
+    With `asking`, the node also answers for keys in slots that it is importing. If a key has just moved away
+    during a slot move, the reply for that key is None.
+
+    Raises NodeFailed if the node rejects a command. Two kinds of errors are returned among the replies
+    instead: errors from MIGRATE or RESTORE-ASKING, and errors that match the pattern `tolerated`.
     """
     sent: Sequence[Command] = commands
     if asking:
@@ -92,8 +94,8 @@ async def ask_per_key(
 async def unwatch_on_exit(fleet: Asker, name: str) -> AsyncIterator[None]:
     """Cancel the block's WATCH on a node, however the block exits.
 
-    The connection is shared, so a key that stayed watched would abort a later transaction. An empty
-    transaction has the same effect as UNWATCH, which the documented ACL rules do not allow.
+    The connection is shared, so a key that stayed watched would abort a later transaction. This sends an
+    empty transaction, which has the same effect as UNWATCH. The documented ACL rules do not allow UNWATCH.
     """
     try:
         yield
@@ -106,7 +108,8 @@ async def unwatch_on_exit(fleet: Asker, name: str) -> AsyncIterator[None]:
 _BATCH_KEYS = 500
 # Max keys to list with GETKEYSINSLOT, which has no cursor. A slot with more keys is listed with SCAN.
 _MAX_LISTED_KEYS = 20_000
-# Slots are listed together up to this many keys, because a round trip for each slot would take minutes.
+# One pipeline lists several slots, with up to this many keys in total. A round trip for each slot would take
+# minutes.
 _KEYS_PER_LISTING = 2000
 # Max slots per pipeline.
 _BATCH_SLOTS = 500
@@ -116,8 +119,8 @@ async def count_keys(fleet: Asker, view: View, slots: Slots) -> dict[int, int]:
     """Return the number of keys in each non-empty slot of `slots`, in the databases where `view` has keys.
 
     Some servers hide the keys in slots that they do not own. To count those keys, this briefly sets the slots
-    to importing, so only a run that is allowed to make changes may ask about such slots. Raises NodeFailed if
-    the node does not answer or rejects a command.
+    to importing. That changes the node, so pass such slots only if the run is allowed to make changes.
+    Raises NodeFailed if the node does not answer or rejects a command.
     """
     totals: Counter[int] = Counter()
     note_progress = progress_counter("count", view.name, *view.databases)
@@ -132,7 +135,8 @@ async def count_keys(fleet: Asker, view: View, slots: Slots) -> dict[int, int]:
         for batch in batches(list(slots - hidden), _BATCH_SLOTS):
             replies = await ask_in_db(fleet, view.name, database, *count_commands(batch))
             add(batch, replies)
-    # A node that knows no other primary has nothing to import from, and no other node owns these slots.
+    # Skip the hidden slots if the node knows no other primary. It then has no node to import from, and no
+    # other node owns these slots.
     other_primary_ids = [peer.id for peer in view.peers if not (peer.myself or peer.is_replica)]
     if view.key_count and other_primary_ids:
         for batch in batches(list(hidden), _BATCH_SLOTS):
@@ -158,7 +162,7 @@ def in_database(database: int, *commands: Command) -> tuple[Command, ...]:
 
 
 async def visible_counts(fleet: Asker, view: View, slots: Iterable[int]) -> list[int]:
-    """Return the number of keys in each of `slots`. Raises NodeFailed if the node does not provide them.
+    """Return the number of keys in each of `slots`. Raises NodeFailed if the node does not return the counts.
 
     Unlike `count_keys`, this never changes the node, so it does not count hidden keys.
     """
@@ -172,7 +176,7 @@ async def visible_counts(fleet: Asker, view: View, slots: Iterable[int]) -> list
 
 
 async def select_rejection(fleet: Asker, name: str, database: int) -> Rejected | None:
-    """Return the error with which a node rejects SELECT of a database other than 0, or None."""
+    """Try to SELECT `database`, which must not be 0. Return the node's error, or None if it succeeds."""
     reply, _ = await fleet.ask(name, *in_database(database))  # SELECT it, and 0 again
     return reply if isinstance(reply, Rejected) else None
 
@@ -205,13 +209,14 @@ def setslot_commands(slots: Iterable[int], *arguments: str) -> list[Command]:
 async def _count_hidden(fleet: Asker, name: str, slots: Iterable[int], source_id: str) -> list[Reply]:
     """Count the keys in slots that a node hides, by setting the slots to importing and back to stable.
 
-    This is one transaction, so that a crash cannot leave a slot in importing state. A node with such a slot
-    would reject all its clients as soon as the slot's owner failed over.
+    All of this runs in one transaction, so that a crash cannot leave a slot in importing state. A node with
+    such a slot would reject all its clients as soon as the slot's owner failed over.
     """
     opening = setslot_commands(slots, "IMPORTING", source_id)
     closing = setslot_commands(slots, "STABLE")
     replies = await ask_atomically(fleet, name, *opening, *count_commands(slots), *closing)
-    # Keys that an atomic move has delivered so far do not count, because they are deleted if it fails.
+    # Ignore errors about slots that are in an atomic move. The keys that such a move has delivered so far
+    # need not be counted, because they are deleted if the move fails.
     raise_errors(name, *replies, ignore="atomic slot migration")
     return replies[len(opening) : -len(closing)]  # only the counts
 
@@ -235,7 +240,7 @@ async def iter_keys(
 ) -> AsyncIterator[list[str]]:
     """Yield the keys in `slots` of one database, about `size` at a time; `keys` is the key count per slot.
 
-    Each batch counts as progress.
+    Each batch is reported as progress to the run's deadline.
     """
     note_progress = progress_counter("list", name, database, slots)
     crowded = {slot for slot in slots if keys.get(slot, 0) > _MAX_LISTED_KEYS}
@@ -261,10 +266,10 @@ async def iter_keys(
 async def add_missing_keys(
     fleet: Asker, name: str, database: int, keys: Sequence[str], values: Sequence[Reply]
 ) -> frozenset[str]:
-    """Write `keys` to a node without overwriting existing keys, and return those that it accepted.
+    """Write `keys` to a node without overwriting existing keys, and return the keys that were written.
 
-    `values` alternates between the PTTL and DUMP replies for each key. Raises NodeFailed if the node rejects
-    a key for any reason other than that it already exists.
+    `values` has two replies for each key: the reply to PTTL, then the reply to DUMP. Raises NodeFailed if the
+    node rejects a key, unless the reason is that the key already exists.
     """
     sent_keys = []
     commands = []

@@ -2,8 +2,8 @@
 
 A failover in the middle of a move leaves such keys, and so does DELSLOTS. Newer servers delete them
 (`View.deletes_unowned_keys`). Redis 8.4 and later also hide them from COUNTKEYSINSLOT, GETKEYSINSLOT and
-SCAN. INFO keyspace still counts them, so this module takes that total and subtracts the keys in the
-accessible slots.
+SCAN. INFO keyspace still includes them in its total. So this module takes that total and subtracts the keys
+in the slots that the node owns or imports.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from clusterboot.wire.replies import Rejected, explain_reply, raise_errors
 # Count twice and use the lower number. A single count can be too high, because slots may move and replies may
 # be delayed.
 _COUNT_ROUNDS = 2
-# How many bytes of server memory the queued commands may use in a transaction that counts all slots' keys.
+# The bytes of server memory to allow for the queued commands of a transaction that counts keys in all slots.
 _TRANSACTION_BYTES = 5_000_000
 
 
@@ -50,8 +50,9 @@ async def _count_on_node(fleet: Asker, view: View) -> int:
     other_slots = ALL_SLOTS - view.accessible_slots
     has_most_slots = len(view.accessible_slots) > len(other_slots)
     if (nearly_full or has_most_slots) and not view.hides_unowned_keys:
-        # The transaction in `_count_once` would make this node evict keys, or block it for milliseconds. So
-        # count the other slots without a transaction, and run `_count_once` only if they have any keys.
+        # The transaction in `_count_once` would make this node evict keys, or would block it for
+        # milliseconds. So first count the keys in `other_slots` without a transaction. If there are none,
+        # `_count_once` is skipped.
         upper_bound = sum(await node_keys.visible_counts(fleet, view, other_slots))
     for _ in range(_COUNT_ROUNDS):
         if upper_bound:
@@ -63,7 +64,7 @@ async def _count_on_node(fleet: Asker, view: View) -> int:
 async def _count_once(fleet: Asker, view: View) -> int:
     count_commands = node_keys.count_commands(view.accessible_slots)
     size_command = DBSIZE if view.hides_info else node_keys.KEYSPACE
-    hidden = 0
+    unserved = 0
     for database in node_keys.used_databases(view):
         # Only Valkey has several databases in a cluster.
         commands = node_keys.in_database(database, size_command, *count_commands)
@@ -80,12 +81,12 @@ async def _count_once(fleet: Asker, view: View) -> int:
             _, keys_by_database = parse_info(size_reply)
             keys = keys_by_database.get(database, 0)
         accessible = sum(reply for reply in count_replies if isinstance(reply, int))
-        hidden += max(0, keys - accessible)
-    return hidden
+        unserved += max(0, keys - accessible)
+    return unserved
 
 
 def _is_migrating(state: Mapping[str, str]) -> bool:
-    """Whether an atomic move on Redis is importing keys for slots not yet owned, or deleting moved keys."""
+    """Whether an atomic move on Redis is importing keys into unowned slots, or is deleting the moved keys."""
     fields = ("active_tasks", "active_trim_running")
     return any(to_int(state.get(f"cluster_slot_migration_{field}", "")) for field in fields)
 
@@ -118,11 +119,12 @@ _BATCH_SLOTS = 1000
 async def keys_elsewhere_problems(
     fleet: Asker, steps: Iterable[Step], nodes: Collection[str], unserved_keys: Mapping[str, int]
 ) -> list[Problem]:
-    """Return a problem for each of `nodes` that has keys in a slot that another node would get.
+    """Return a problem for each of `nodes` that has keys in a slot that `steps` would give to another node.
 
-    This happens after DELSLOTS on a node with keys. Clients would no longer find those keys. `unserved_keys`
-    has each node's number of keys in slots that it does not own (`count_unserved_keys`). It is needed because
-    some servers hide those keys from COUNTKEYSINSLOT.
+    This happens after DELSLOTS on a node with keys. Clients would no longer find those keys.
+
+    `unserved_keys` is the result of `count_unserved_keys`: for each node, the number of keys in slots that
+    the node does not own. It is needed because some servers hide those keys from COUNTKEYSINSLOT.
     """
     additions = [step for step in steps if isinstance(step, AddSlots)]
 

@@ -1,10 +1,12 @@
 """Finds the address at which other nodes reach a node, and detects addresses that cannot be right. Pure.
 
-A node's announced address soon replaces the address at which it was met (cluster_legacy.c,
-nodeUpdateAddressIfNeeded), so MEET cannot enforce a different address from the topology.
+Once a node has been met, the address that it announces soon replaces the address given to MEET
+(cluster_legacy.c, nodeUpdateAddressIfNeeded). So if the topology has a different address, MEET cannot enforce
+that address.
 
-MOVED and CLUSTER SLOTS direct clients to announced addresses, and replicas use them to find their primary.
-Nodes that announce the same address, or port 0, still see each other as long as their bus ports differ.
+MOVED and CLUSTER SLOTS direct clients to announced addresses, and replicas use these addresses to find their
+primary. Nodes may announce the same address, or port 0, and still see each other, as long as their bus ports
+differ.
 """
 
 from __future__ import annotations
@@ -36,11 +38,12 @@ _ANNOUNCE_HINT = f"make each node announce its own address, {_PERSIST_HINT}"
 def meet_address(node: Node, view: View | None) -> tuple[str, int, int | None]:
     """Return the host, port and bus port (None for the default) at which other nodes should meet `node`.
 
-    The topology's `announce` takes precedence, then the topology's other values, then what the node reports.
+    The topology's `announce` takes precedence. Without it, the host and port come from `view` if there is
+    one, and otherwise from the topology. For the bus port, the topology's value comes before the node's.
 
     If clusterboot reaches a node at a loopback address, the address in the node's own CLUSTER NODES line is
-    used instead. But a loopback address in that line is ignored, because the line keeps the old address when
-    a node restarts at another loopback address.
+    used instead. But if that line also has a loopback address, the line is ignored. It may be outdated: it
+    keeps the old address when a node restarts at another loopback address.
 
     If the node or the topology announces a hostname, the host is that name until `resolve_announced` has
     resolved it.
@@ -67,7 +70,8 @@ def _reported_host(view: View) -> str:
     own_ip = view.me.ip
     if not own_ip or view.shows_client_address(view.ip):
         return host
-    # If CONFIG is refused: a node that has an address before it knows any other node is announcing it.
+    # If CONFIG is refused, infer the announced address. A node that lists its own address before it knows any
+    # other node must be announcing that address.
     knows_only_itself = len(view.peers) == 1
     if ANNOUNCE_IP not in view.config and knows_only_itself:
         return own_ip
@@ -105,7 +109,7 @@ def _announce_refusals(node: Node, announce: Announce, view: View) -> Iterator[P
     announced = announced_values(view)
     announces_no_ip = announced[ANNOUNCE_IP] == ""
     if announces_no_ip and _may_be_equal(view.ip, announce.host):
-        del announced[ANNOUNCE_IP]  # other nodes use the source address of its packets
+        del announced[ANNOUNCE_IP]  # not a contradiction: other nodes use the source address of its packets
     wrong = {}
     for setting, value in announced.items():
         if value is None or not expected[setting]:
@@ -189,8 +193,10 @@ class _Address(NamedTuple):
     """An address at which a node is expected, and the setting that can make that address unique.
 
     If the node announces no address, `hosts` has two candidates: the host that clusterboot reached, and the
-    host in the node's own line. Neither is enough alone. Behind NAT, nodes may share the first, and after a
-    change of address, the second is outdated. If the host is certain, both are the same.
+    host in the node's own CLUSTER NODES line. Neither is enough alone. Behind NAT, several nodes may be
+    reached at the same host. After a change of address, the host in the node's own line is outdated.
+
+    If the host is certain, `hosts` has that host twice.
     """
 
     setting: str
@@ -261,7 +267,8 @@ def _shared_address_refusals(nodes: Iterable[Node], views: Views) -> Iterator[Pr
     for node in nodes:
         view = views[node.name]
         for address in _public_addresses(node, view):
-            # A process or an ID that is listed twice is a separate problem.
+            # Keep one node per process, and below, skip nodes that all have the same ID. A process or an ID
+            # that is listed twice is a separate problem.
             process = view.run_id or view.id
             nodes_at[address].setdefault(process, node)
     shared_addresses: defaultdict[tuple[Node, ...], list[_Address]] = defaultdict(list)
@@ -314,7 +321,7 @@ def _unique_address_remedy(nodes: Sequence[Node], settings: Sequence[str], views
 
 
 def _corrected_ports(node: Node, settings: Sequence[str], views: Views) -> dict[str, int]:
-    """Return the correct values for the port `settings`, but only for those that the node has set."""
+    """Return the topology's value for each port setting that is in `settings` and that the node has set."""
     view = views[node.name]
     corrected = {}
     for setting, port in _topology_ports(node).items():
@@ -336,7 +343,8 @@ def _prefers_hostnames(view: View) -> bool:
 def _lacks_port(view: View) -> bool:
     """Whether a node announces port 0, as it does before Redis 7.2 with `port 0` and no TLS on the bus.
 
-    Its own line still shows 0 if tls-cluster is turned on later.
+    The node's own CLUSTER NODES line still shows port 0 if tls-cluster is turned on later. So this is False
+    for a node that uses TLS on the bus.
     """
     if view.me.port or bus_has_tls(view):
         return False

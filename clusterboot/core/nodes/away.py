@@ -18,7 +18,10 @@ _MAX_SYNC_SECONDS = 5
 
 
 class AwayNode(NamedTuple):
-    """A node that does not answer: the reason, its ID, and the other nodes' CLUSTER NODES lines about it."""
+    """A node that does not answer.
+
+    `problem` says why it does not answer. `lines` are the other nodes' CLUSTER NODES lines about it.
+    """
 
     name: str
     problem: Problem
@@ -64,7 +67,7 @@ class AwayNode(NamedTuple):
         return not any(line.primary_id == self.id for line in views.lines)
 
     def was_replaced(self, views: Views) -> bool:
-        """Whether it was a primary whose slots now belong to other nodes."""
+        """Whether it was a primary, all nodes flag it as lost, and its slots now belong to other nodes."""
         if any(line.is_replica for line in self.lines):
             return False
         has_unserved_slots = any(line.slots - views.served_slots for line in self.lines)
@@ -73,7 +76,7 @@ class AwayNode(NamedTuple):
         return is_lost_to_all(self.lines)
 
     def replicas_at_risk(self, views: Views) -> list[View]:
-        """Return the replicas with keys that would sync from any server started at this node's address."""
+        """Return the replicas that have keys and would sync from any server at this node's address."""
         at_risk = []
         for view in views.values():
             is_waiting_with_keys = view.key_count > 0 and not view.in_sync
@@ -86,8 +89,9 @@ class AwayNode(NamedTuple):
     def stranded_replicas(self, views: Views) -> list[str]:
         """Return this node's replicas that have keys, but would get no slots if they were promoted.
 
-        They list no slots under this node. Such a replica is a former primary. It was cut off
-        from the cluster, and learned that this node had replaced it only after this node had died.
+        The CLUSTER NODES reply of such a replica lists no slots for this node. The replica is a former
+        primary that was cut off from the cluster and replaced by this node. It learned of the replacement
+        only after this node had died.
         """
         if not self.unserved_slots(views) or not is_lost_to_all(self.lines):
             return []
@@ -109,6 +113,6 @@ class AwayNode(NamedTuple):
             return False
         primary = views[primary_name]
         delay = to_int(primary.config.get(SYNC_DELAY, ""))
-        # It must have outlived the primary's start by long enough to get a sync.
+        # The replica was in sync only if it kept running long enough after the primary's start to get a sync.
         uptime_at_last_contact = primary.last_heard.get(self.id, 0)
         return uptime_at_last_contact > delay + _MAX_SYNC_SECONDS

@@ -1,17 +1,17 @@
 """Settings that a run temporarily changes ("borrows") on nodes, and how their originals are saved. Pure.
 
 A node's original values are packed into one number, the "mark", which is stored in the node's
-cluster-migration-barrier. So any later run, on any machine, can revert to them. A mark is very large,
-and its only effect as a barrier is to prevent replica migration.
+cluster-migration-barrier. So any later run, on any machine, can restore the original values. A mark is very
+large, and its only effect as a barrier is to prevent replica migration.
 
 While a cluster forms, clusterboot speeds it up by lowering timers. This is called the "boost", and a node
 with low timers is "lowered". The speed of gossip depends on cluster-node-timeout. A first sync waits for the
-primary's repl-diskless-sync-delay. On Valkey 9 it also waits for the replica's once-a-second cron, unless the
-replica loads from the socket (repl-diskless-load). Elections are off while timeouts are low, because a node
-that stalls briefly would count as failed.
+primary's repl-diskless-sync-delay. On Valkey 9 the sync also waits for the replica's once-a-second cron,
+unless the replica loads from the socket (repl-diskless-load). Elections are off while timeouts are low,
+because a node that stalls briefly would be flagged as failed.
 
 In a live cluster, only a new primary has low timers, and only while it joins (`up/new_primaries`).
-But these settings may be pinned to another value for a while:
+But a run may set the following settings to another value for a while. They are then "pinned":
     elections off    on a replica that moves to another shard, until its sync is done, because until then it
                      has the old shard's data (cluster-replica-no-failover, since Redis 5.0)
     stale reads off  on a replica that lacks its shard's data, until its sync is done, because it would tell
@@ -54,16 +54,17 @@ _PINS = {
     "stale_reads": SERVE_STALE,
     "sync_delay": SYNC_DELAY,
 }
-# Older servers accept only one setting per command. They get the settings in this order, and are reverted in
-# reverse. That way, whenever a node's timeout is low, its mark is set and its elections are off.
+# Older servers accept only one setting per command. A run changes the settings in this order, and reverts
+# them in reverse order. That way, whenever a node's timeout is low, its mark is set and its elections are
+# off.
 SETTINGS = (BARRIER, *_PINNED_ONLY, NO_FAILOVER, SYNC_DELAY, DISKLESS_LOAD, NODE_TIMEOUT)
 
 # The server defaults, in the order in which a user should set them.
 DEFAULTS = {NODE_TIMEOUT: "15000", SYNC_DELAY: "5", DISKLESS_LOAD: "disabled", NO_FAILOVER: "no"}
 
-# A new primary serves clients 0.5 s after it learns another primary's slots, at the earliest. To reach that
-# minimum, a run waits REJOIN_SECONDS after the node has learned the slots, and then sets its
-# cluster-node-timeout to REJOIN_TIMEOUT_MS. The server checks its cluster state every 100 ms.
+# After a new primary learns another primary's slots, at least 0.5 s pass before it serves clients. To keep
+# the delay at that minimum, a run waits REJOIN_SECONDS after the node has learned the slots, and then sets
+# the node's cluster-node-timeout to REJOIN_TIMEOUT_MS. The server checks its cluster state every 100 ms.
 REJOIN_SECONDS = 0.45
 REJOIN_TIMEOUT_MS = 400 + TIMEOUT_SUFFIX
 
@@ -73,21 +74,23 @@ Settings = Mapping[str, str]
 _BOOST_VALUES = {NO_FAILOVER: "yes", SYNC_DELAY: "0", DISKLESS_LOAD: "on-empty-db"}
 _RUN_VALUES = {SERVE_STALE: "no", JOB_LOG: "10", ALLOW_MIGRATION: "no", **_BOOST_VALUES}
 
-# Values of cluster-slot-stats-enabled without CPU statistics, and what CONFIG GET returns once those are
-# added. Memory statistics must be kept, because they cannot be turned on again without a restart.
+# Each key is a value of cluster-slot-stats-enabled without CPU statistics. It maps to the value that CONFIG
+# GET returns once CPU statistics are added. Memory statistics must be kept, because they cannot be turned on
+# again without a restart.
 _WITH_CPU_STATS = {"no": "", "net": "cpu net", "mem": "cpu mem", "net mem": "yes"}
 
-# Each kind of mark has one field per setting, which lists every original value that the mark can store. None
-# means that the run did not change the setting. `_LOWERED_MARK` is for nodes with lowered timers, and
-# `_PINNED_MARK` is for live nodes.
+# Each kind of mark has one field per setting. The field lists every original value that the mark can store
+# for that setting. None means that the run did not change the setting. `_LOWERED_MARK` is for nodes with
+# lowered timers, and the other kinds are for live nodes with pinned settings.
 #
 # A mark is a mixed-radix number, added to the lowest mark of its kind. Each digit is the index of the
 # original value in its field, and the first field is the most significant. For example, a lowered node with
 # the server defaults has
 #     1_100_000_000 + (((15_000 * 32 + 5) * 8 + 1) * 2 + 1) * 2 + 1 = 1_115_360_167
 #
-# Earlier versions may have left marks on nodes, so a new setting needs a new kind of mark in its own range,
-# like `_JOB_LOG_MARK`. Marks stay below 2**31, the limit of cluster-migration-barrier.
+# Earlier versions of clusterboot may have left marks on nodes, so the existing kinds must not change. A new
+# setting needs a new kind of mark in its own range, like `_JOB_LOG_MARK`. Marks stay below 2**31, the limit
+# of cluster-migration-barrier.
 _Values = range | tuple[str | None, ...]
 _LOWERED_MARK: dict[str, _Values] = {
     NODE_TIMEOUT: range(1_000_000),
@@ -109,8 +112,8 @@ _SYNC_MARK: dict[str, _Values] = {
     JOB_LOG: (None, "1000"),
     **_PINNED_MARK,
 }
-# The lowest mark of each kind is far above any barrier that has an effect. No range includes a number that
-# users choose to mean 'never', such as 99,999,999 or 1,000,000,000.
+# The lowest mark of each kind is far above any barrier that would still let a replica migrate. No range
+# includes a number that users choose to mean 'never', such as 99,999,999 or 1,000,000,000.
 _LOWERED_MARK_BASE = 1_100_000_000
 _PINNED_MARK_BASE = 60_000_000
 _JOB_LOG_MARK_BASE = 620_000_000
@@ -124,7 +127,7 @@ _MARK_KINDS = (
 
 
 def _position(value: str | None, values: _Values) -> int | None:
-    """Return the position of `value` among the `values` that a mark can store, or None if it is not one."""
+    """Return the position of `value` among the `values` that a mark can store, or None if it is not there."""
     if not isinstance(values, range):
         return values.index(value) if value in values else None
     if not value or not value.isdigit():
@@ -134,7 +137,7 @@ def _position(value: str | None, values: _Values) -> int | None:
 
 
 def _mark_kind(original: Settings) -> tuple[int, dict[str, _Values]]:
-    """Return the lowest mark and the fields of the kind of mark that stores the `original` values."""
+    """Choose the kind of mark that stores the `original` values, and return its lowest mark and fields."""
     if NODE_TIMEOUT in original:
         return _LOWERED_MARK_BASE, _LOWERED_MARK
     if SYNC_DELAY in original or SERVE_STALE in original:
@@ -147,7 +150,8 @@ def _mark_kind(original: Settings) -> tuple[int, dict[str, _Values]]:
 def encode_mark(original: Settings) -> str | None:
     """Pack the `original` values into a mark; return None if a value is missing or does not fit."""
     if NODE_TIMEOUT in original:
-        # The 0 is a placeholder: a run never changes a delay that the node does not report.
+        # A mark needs a sync delay, so use 0 if the node reports none. The 0 is only a placeholder: a run
+        # never changes a delay that the node does not report.
         original = {SYNC_DELAY: "0", **original}
     base, fields = _mark_kind(original)
     packed = 0
@@ -185,7 +189,7 @@ def oversized_setting(original: Settings) -> str | None:
 def decode_mark(config: Settings) -> dict[str, str] | None:
     """Return the original values stored in a node's mark, or None if nothing is lowered or pinned.
 
-    A user might have chosen a barrier that happens to look like a mark. So the mark counts only if at least
+    A user might have chosen a barrier that happens to look like a mark. So the mark is valid only if at least
     one other setting also has the value that a run sets.
     """
     original = _unpack(config.get(BARRIER, ""))
@@ -218,8 +222,8 @@ def boost_settings(node_count: int) -> dict[str, str]:
     """Return the settings to lower on `node_count` nodes, without the mark.
 
     A node pings every other node once per half timeout, so a low timeout spreads role changes faster. But the
-    pings would overload a large cluster. It gets a high timeout instead (`timeouts`), which is lowered only
-    briefly to trigger a round of pings (`up/nudges`).
+    pings would overload a large cluster. So a large cluster gets a high timeout instead (`timeouts`). That
+    timeout is lowered only briefly, to trigger a round of pings (`up/nudges`).
     """
     timeout = high_timeout(node_count)  # 0 if there are few enough nodes for a low timeout
     if not timeout:
@@ -231,8 +235,8 @@ def boost_settings(node_count: int) -> dict[str, str]:
 def handshake_seconds(node_timeout: float) -> float:
     """Return the seconds after which a handshake has expired, given cluster-node-timeout in seconds.
 
-    Servers drop it after max(cluster-node-timeout, 1 s), checking every 100 ms (cluster_legacy.c,
-    clusterCron).
+    Servers drop a handshake after max(cluster-node-timeout, 1 s), and check for that every 100 ms
+    (cluster_legacy.c, clusterCron).
     """
     return max(node_timeout, 1.0) + 0.3
 
@@ -251,23 +255,23 @@ def original_timers(view: View, config: Settings) -> dict[str, str]:
         switches.append(DISKLESS_LOAD)
     to_lower = [BARRIER, SYNC_DELAY, NODE_TIMEOUT]
     for setting in switches:
-        # For a switch, the mark can store only the default.
+        # Lower a switch only if its original value is the default, because the mark can store nothing else.
         if reverted.get(setting) in _LOWERED_MARK[setting]:
             to_lower.append(setting)
     return {setting: reverted[setting] for setting in to_lower if setting in reverted}
 
 
 def originals_to_pin(config: Settings, **wanted: bool) -> dict[str, str]:
-    """Return a node's original values for the barrier and the settings to override; empty if there are none.
+    """Return a node's original values for the settings to pin, plus its barrier; empty if none is pinned.
 
-    `wanted` has the options of `Boost.borrow`. Settings that another run has overridden are included, so that
-    this run reverts them. Settings that the user has changed, or that the server does not have, are omitted.
+    `wanted` has the options of `Boost.borrow`. Settings that another run has pinned are included, so that
+    this run reverts them. A setting is omitted if the user has changed it, or if the server does not have it.
     """
     reverted = original_settings(config)
     marked = decode_mark(config) or {}
     already_pinned = set(marked)
     if NODE_TIMEOUT in marked:
-        already_pinned.discard(SYNC_DELAY)  # a boost's delay is reverted
+        already_pinned.discard(SYNC_DELAY)  # a boost lowered the delay, so it gets reverted, not pinned
     original = {}
     for option, setting in _PINS.items():
         is_needed = wanted.get(option) or setting in already_pinned
@@ -282,10 +286,11 @@ def originals_to_pin(config: Settings, **wanted: bool) -> dict[str, str]:
 def lowered_values(original: Settings, timeout: float, high: int = 0) -> dict[str, str] | None:
     """Return the settings that lower a node to `timeout` ms, or None if `original` does not fit into a mark.
 
-    The timeout is capped at the node's original value, or at `high` if that is higher.
+    The timeout is capped at the node's original timeout or at `high`, whichever is higher.
 
-    The result includes settings that the node already has, because another run may be reverting them at the
-    same moment. That way, whenever the node's timeout is low, its mark is set and its elections are off.
+    The result includes a setting even if the node already has that value, because another run may be
+    reverting the setting at the same moment. That way, whenever the node's timeout is low, its mark is set
+    and its elections are off.
     """
     mark = encode_mark(original)
     if mark is None or NODE_TIMEOUT not in original:
@@ -311,7 +316,7 @@ def with_cpu_stats(stats: str, cpu_value: str) -> str:
 
 
 def pinned_values(original: Settings, config: Settings, cpu_value: str) -> dict[str, str] | None:
-    """Return the values that override the settings in `original`, or None if its barrier is too large.
+    """Return the values that pin the settings in `original`, or None if its barrier is too large for a mark.
 
     `cpu_value` is the value that turns on CPU statistics on this server, "yes" or "cpu".
 
@@ -335,12 +340,15 @@ def pins_to_revert(config: Settings) -> dict[str, str]:
 
 
 def is_lowered_without_mark(config: Settings) -> bool:
-    """Whether a node is lowered but has no mark, which is how earlier versions left it."""
+    """Whether a node has the lowered values. Earlier versions of clusterboot left these without a mark."""
     return all(_is_borrowed(setting, config) for setting in (NODE_TIMEOUT, NO_FAILOVER, SYNC_DELAY))
 
 
 def timeout_to_revert(config: Settings) -> dict[str, str]:
-    """Return the timeout to revert first, while elections stay off; empty if there is none."""
+    """Return the setting for the first step of a revert: the timeout, while elections stay off.
+
+    The result is empty if there is no timeout to revert.
+    """
     marked = decode_mark(config) or {}
     original = marked.get(NODE_TIMEOUT)
     current = config.get(NODE_TIMEOUT, "")
@@ -354,7 +362,7 @@ def timeout_to_revert(config: Settings) -> dict[str, str]:
 
 
 def values_to_revert(config: Settings) -> dict[str, str]:
-    """Return everything to set on a node to revert it to its original values, the mark last; may be empty.
+    """Return the values that revert a node's settings, with the barrier last; may be empty.
 
     A value that a user has changed in the meantime is kept. The timeout is included even if it has already
     been reverted, because another run may be lowering it.
@@ -375,9 +383,10 @@ def original_settings(config: Settings) -> dict[str, str]:
 def mark_repair_values(original: Settings, config: Settings) -> dict[str, str]:
     """Return the settings to apply if this run has changed a node, but the node's mark is no longer valid.
 
-    This happens when a user changes the barrier or another setting during the run. If elections, migration or
-    the timeout still have the run's values, the result is a new mark that stores the current barrier.
-    Otherwise the result has the original values of the settings that are still lowered.
+    This happens when a user changes the barrier or another setting during the run. If elections, migration,
+    the timeout or another pinned setting still has the run's value, the result is a new mark that stores the
+    current barrier. If only the sync delay and repl-diskless-load are left, or if the values do not fit into
+    a mark, the result has the original values of the settings that are still borrowed.
     """
     if decode_mark(config) is not None:
         return {}
@@ -385,7 +394,7 @@ def mark_repair_values(original: Settings, config: Settings) -> dict[str, str]:
     to_revert = {setting: original[setting] for setting in borrowed if config[setting] != original[setting]}
     if config.get(BARRIER) == encode_mark(original):
         to_revert[BARRIER] = original[BARRIER]
-    # A lowered node's mark needs all timers. Any other mark stores only what is still pinned.
+    # The mark of a lowered node must store all timers. Any other mark stores only what is still pinned.
     to_store = original if NODE_TIMEOUT in original else to_revert
     mark = encode_mark({**to_store, BARRIER: config.get(BARRIER, "")})
     settings_needing_mark = to_revert.keys() - {BARRIER, SYNC_DELAY, DISKLESS_LOAD}
@@ -425,8 +434,8 @@ def mark_from_record(view: View, record: Settings) -> dict[str, str] | None:
     Earlier versions saved the original values in a `record`, together with the server's `run_id`. The result
     is the equivalent mark, or the original values themselves if they do not fit into a mark.
 
-    Those versions reverted elections last, so a lowered node has them off. But a restart drops a run's
-    changes. If the server has restarted and elections are still off, that comes from its config file.
+    Those versions reverted elections last, so a lowered node has elections off. But a restart drops a run's
+    changes. If the server has restarted and elections are still off, its config file has turned them off.
     """
     if BARRIER not in view.config:
         return None
@@ -450,7 +459,7 @@ def with_marks(views: Views, recorded: Mapping[str, Settings]) -> Views:
 
 
 def is_pinned_until_synced(config: Settings) -> bool:
-    """Whether a run has turned off this node's elections or stale reads until it has its shard's data."""
+    """Whether a run has turned off a node's elections or stale reads until the node has its shard's data."""
     original = decode_mark(config) or {}
     if NODE_TIMEOUT in original:
         return False  # lowered, not pinned

@@ -1,8 +1,9 @@
 """Detects a second server with the ID of a cluster node, for example from a restored snapshot. Pure.
 
-Both servers connect to all other nodes. Those nodes use the latest address for the ID, and since Redis 7.0
-they close one server's connection when the other connects (cluster_legacy.c, nodeUpdateAddressIfNeeded and
-setClusterNodeToInboundClusterLink). So a link to that ID lasts about 0.1 s, regardless of the timers.
+Both servers connect to all other nodes. The other nodes use the latest address that they have seen for the
+ID. Since Redis 7.0, they also close one server's connection when the other server connects (cluster_legacy.c,
+nodeUpdateAddressIfNeeded and setClusterNodeToInboundClusterLink). So a link to that ID lasts about 0.1 s,
+regardless of the timers.
 """
 
 from __future__ import annotations
@@ -19,7 +20,8 @@ from clusterboot.core.nodes.views import View, to_int
 from clusterboot.errors import Problem, Urgency, refusal
 from clusterboot.topology import Auth, Node, Tls
 
-# A link that is this many milliseconds old is stable, so no two servers share its ID.
+# A link is stable once it is this many milliseconds old. A stable link shows that only one server has the
+# peer's ID.
 _STABLE_LINK_MS = 500
 _SECONDS_PER_UNIT = {"day": 86_400, "hour": 3_600, "minute": 60}
 
@@ -27,7 +29,7 @@ _SECONDS_PER_UNIT = {"day": 86_400, "hour": 3_600, "minute": 60}
 def stable_link_ids(links: Iterable[object], server: Mapping[str, str]) -> frozenset[str] | None:
     """Return the IDs to which a node has a stable link, or None if INFO does not show the node's clock.
 
-    `links` is its reply to CLUSTER LINKS. `server` has the fields of INFO server, including its clock.
+    `links` is the node's reply to CLUSTER LINKS. `server` has the fields of INFO server, including the clock.
     """
     now_ms = to_int(server.get("server_time_usec", "")) // 1000
     if not now_ms:
@@ -42,7 +44,7 @@ def stable_link_ids(links: Iterable[object], server: Mapping[str, str]) -> froze
 
 
 def has_overflowed_links(view: View) -> bool:
-    """Return whether a node has closed links at 'cluster-link-sendbuf-limit', as heavy Pub/Sub can cause."""
+    """Return whether a node has closed links at 'cluster-link-sendbuf-limit'. Heavy Pub/Sub can do that."""
     return to_int(view.cluster.get("total_cluster_links_buffer_limit_exceeded", "")) > 0
 
 
@@ -72,8 +74,9 @@ def same_id_refusal(
     servers += [_describe_server(str(address), view) for address, view in clones.items()]
     servers += [f"{address} (does not answer clusterboot)" for address in silent]
     copies = [str(address) for address in (*clones, *silent)]
-    # If both have as many keys, keep the server that is in the topology. Uptime cannot decide, because an
-    # original that has restarted has a lower uptime than its copy.
+    # Advise stopping a clone that is silent or has no more keys than `node`. So on a tie, the server in the
+    # topology keeps running. Uptime cannot decide, because an original that has restarted has a lower uptime
+    # than its copy.
     no_larger = [address for address, view in clones.items() if view.key_count <= node.key_count]
     stoppable = no_larger + silent
     if stoppable:
@@ -104,7 +107,7 @@ def _describe_server(name: str, view: View) -> str:
 
 
 def _describe_uptime(seconds: int) -> str:
-    """Return an uptime in the largest unit that fits twice. A negative uptime is unknown."""
+    """Describe an uptime in the largest unit of which it has at least two. A negative uptime is unknown."""
     if seconds < 0:
         return "running"
     for unit, size in _SECONDS_PER_UNIT.items():

@@ -1,13 +1,15 @@
-"""Decides when a node's files would bring back other data than it has in memory, and what fixes that. Pure.
+"""Detects when a node's files on disk differ from its data in memory, and chooses the fix. Pure.
 
-CLUSTER RESET and REPLICATE NO ONE empty a replica's memory and write nothing, so its AOF still has the former
-shard. So does dump.rdb, which a full sync leaves even on a node without save points.
+CLUSTER RESET and REPLICATE NO ONE empty a replica's memory but write nothing to disk. So the replica's AOF
+still has the former shard's data, and a restart would bring that data back. The same is true of dump.rdb,
+which a full sync writes even on a node without save points.
 
-The fix is to write the memory to disk. FLUSHALL would do too, but it has to be sent together with the reset,
-and would delete a whole shard if the replica had just been promoted and refused the reset.
+The fix is to write the memory to disk. FLUSHALL would also work, but it has to be sent together with the
+reset. If the replica had just been promoted, it would refuse the reset, and FLUSHALL would delete a whole
+shard.
 
-A node that was empty already is mostly left alone, because its files may have the last copy of keys: after
-FLUSHALL, or if it ignored dump.rdb at its start.
+If a node was already empty, its files are usually left alone, because they may have the last copy of some
+keys. That can happen after FLUSHALL, or if the node ignored dump.rdb when it started.
 """
 
 from __future__ import annotations
@@ -45,7 +47,7 @@ class Persistence(NamedTuple):
 
     @property
     def hides_persistence(self) -> bool:
-        """Whether it may keep its keys in dump.rdb, but does not allow the commands that would tell."""
+        """Whether it may keep its keys in dump.rdb, but it rejects the commands that would confirm that."""
         has_no_save_points = self.config.get("save") == ""
         if self.has_aof or has_no_save_points:
             return False
@@ -57,17 +59,23 @@ class Persistence(NamedTuple):
         return to_int(self.info.get("number_of_libraries", "")) > 0
 
     def has_executed(self, *commands: str) -> bool:
-        """Whether any of these commands has succeeded since the node started. Probes do not count."""
+        """Whether any of `commands` has succeeded since the node started.
+
+        A permission probe (`acl_probes`) does not count as a success.
+        """
         return any(has_succeeded(self.info, command) for command in commands)
 
     @property
     def may_have_received_keys(self) -> bool:
-        """Whether it has been a move's target since it started. An atomic move's source looks the same."""
+        """Whether it may have been the target of a move since it started.
+
+        This is also True for the source of an atomic move, because its command statistics look the same.
+        """
         return self.has_executed("restore-asking", "cluster|syncslots")
 
     @property
     def may_have_sent_keys(self) -> bool:
-        """Whether it has given up keys since it started, in a move or a merge."""
+        """Whether it may have given up keys since it started, in a move or a merge."""
         return self.has_executed("migrate", "cluster|syncslots", "cluster|migrateslots", "del")
 
     @property
@@ -77,13 +85,13 @@ class Persistence(NamedTuple):
 
     @property
     def was_flushed(self) -> bool:
-        """Whether an empty node may have been flushed since its last save, so that dump.rdb has the keys."""
+        """Whether an empty node may have been flushed since its last save. Then dump.rdb has the keys."""
         return not self.has_aof and self.has_unsaved_writes and self.has_executed("flushall", "flushdb")
 
     @property
     def has_stale_rdb(self) -> bool:
-        """Whether an empty node would load keys or functions from dump.rdb that it has since given up."""
-        # Redis does not count the keys that it deletes after an atomic move as changes.
+        """Whether an empty node's dump.rdb would bring back keys or functions that the node has given up."""
+        # Also check for an atomic move. Redis deletes the moved keys without counting that as unsaved writes.
         differs = self.has_unsaved_writes or self.has_functions or self.has_executed("cluster|syncslots")
         return differs and not self.has_aof and not self.was_flushed
 
@@ -96,8 +104,9 @@ class Persistence(NamedTuple):
 
     @property
     def commands_after_earlier_reset(self) -> tuple[str, ...]:
-        """The same for a node that an earlier run has reset, so that it is unknown whether it had keys."""
-        # If it had keys, that run has at least tried SAVE. Otherwise its files may have the flushed keys.
+        """Like `commands_after_reset`, if an earlier run reset the node. Whether it had keys is unknown."""
+        # If the node had keys, the earlier run has at least tried SAVE. So a node that was flushed and has
+        # not tried SAVE was already empty. Treat it as such, because its files may have the flushed keys.
         has_tried_save = "cmdstat_save" in self.info
         if self.has_executed("flushall", "flushdb") and not has_tried_save:
             return self.commands_after_reset
@@ -105,10 +114,10 @@ class Persistence(NamedTuple):
 
 
 def has_aof_move_bug(view: View) -> bool:
-    """Whether a node has an AOF, and a version that can write moved keys to it wrongly.
+    """Whether a node has an AOF, and its version may record moved keys incorrectly in the AOF.
 
-    Before 7.0, Redis logs them with relative TTLs, which start again at every restart. Valkey 9 leaves the
-    keys of a running import out of a rewrite, unless the rewrite has the RDB preamble.
+    Before 7.0, Redis logs moved keys with relative TTLs, which start again at every restart. When Valkey 9
+    rewrites its AOF during an import, it omits the imported keys, unless the rewrite has the RDB preamble.
     """
     if view.kind == "redis":
         faulty = view.version.major < 7
@@ -132,7 +141,7 @@ def outdated_disk_warning(disk: Persistence, reason: str, tls: Tls | None = None
 def with_admin_commands(
     problem: Problem, when: str, disks: Iterable[Persistence], tls: Tls | None
 ) -> Problem:
-    """Return the problem with the lines by which an administrator writes these nodes' files."""
+    """Return the problem with the commands that an administrator can run to write these nodes' files."""
     lines = []
     for disk in disks:
         port = peer_port(disk.view, tls=tls is not None)

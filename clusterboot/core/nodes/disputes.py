@@ -16,7 +16,10 @@ _FIXED_SINCE = (7, 0, 13)
 
 
 class Dispute(NamedTuple):
-    """Slots that moved from the node `former` to `owner`. Both agree, but the `dissenters` list `former`."""
+    """Slots that moved from the node `former` to the node `owner`.
+
+    These two nodes agree on the move, but the `dissenters` still list `former` as the owner.
+    """
 
     owner: str
     former: str
@@ -51,7 +54,11 @@ def find_disputes(views: Views) -> list[Dispute]:
 
 
 def _rejected_owners(line: Peer, former: View, primaries: Iterable[View]) -> Iterator[tuple[View, Slots]]:
-    """Yield the new owners whose epoch is too low to correct a `line` about `former`, with their slots."""
+    """Yield each new owner of slots that `line` still lists for `former`, together with those slots.
+
+    An owner is included only if its epoch is lower than the epoch in `line`, so that gossip cannot correct
+    the line.
+    """
     given_up = line.slots - former.me.slots
     for owner in primaries:
         if owner.me.epoch >= line.epoch:

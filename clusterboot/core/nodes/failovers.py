@@ -1,4 +1,4 @@
-"""Tells an ordinary failover from one after which the former primary may have the last copy of keys. Pure.
+"""Decides whether a former primary may have the last copy of its keys after a failover. Pure.
 
 After an ordinary failover, the new primary has all the data except for the last unreplicated writes. The
 former primary's disk is outdated: it still has every key that clients have deleted since.
@@ -11,17 +11,18 @@ from collections.abc import Collection, Sequence
 from clusterboot.core.nodes.replication_history import VOTES, took_over
 from clusterboot.core.nodes.views import View, Views, to_int
 
-# `View.last_heard` stays below this for a peer that has been silent since the node started.
+# If a peer has been silent since a node started, its time in the node's `View.last_heard` is below this.
 _AT_START_SECONDS = 1.2
-# A primary that gets another's slots without their keys has twice the slots, and half the keys per slot.
+# A primary that gets another's slots without their keys has twice the slots, and half the keys per slot. To
+# count as such an imbalance, both numbers must differ from those of other primaries by more than this factor.
 _IMBALANCE_FACTOR = 1.3
 
 
 def last_copy_reason(former: Collection[str], views: Views) -> str | None:
     """Return why the disks of these former primaries (IDs) may have the last copy of their keys, or None.
 
-    Nodes do not record whose slots they got. But every new owner has a higher epoch than the former one, and
-    the latest ones have the highest.
+    Nodes do not record whose slots they got, so the successors are inferred from epochs. Every new owner has
+    a higher epoch than the former owner, and the most recent new owners have the highest epochs.
     """
     former_epoch = min(line.epoch for line in views.lines if line.id in former)
     newest_first = sorted(views.lines, key=lambda line: -line.epoch)
@@ -31,7 +32,8 @@ def last_copy_reason(former: Collection[str], views: Views) -> str | None:
         return "a node that may have replaced it is down"
     successor_ids = candidates[: len(former)]  # at most one per former primary
     for view in views.values():
-        # A replica counts too: it may have been the new primary, and have passed on what a restart left it.
+        # Also check the successors' replicas for a restart. Such a replica may have been the new primary
+        # first. If it restarted, it passed on only the data that survived the restart.
         if view.id in candidates or view.me.primary_id in successor_ids:
             heard_at = [view.last_heard[node_id] for node_id in former if node_id in view.last_heard]
             if any(seconds < _AT_START_SECONDS for seconds in heard_at):
@@ -50,7 +52,7 @@ def last_copy_reason(former: Collection[str], views: Views) -> str | None:
 def _is_suspiciously_empty(successors: Sequence[View], views: Views) -> bool:
     """Whether one of the new primaries has no keys, although the cluster has some.
 
-    Clients may have emptied the shard, but a copy of the directory is cheap.
+    Clients may simply have emptied the shard. But suspicion costs little: only a copy of the data directory.
     """
     if all(view.key_count for view in successors):
         return False
@@ -58,7 +60,7 @@ def _is_suspiciously_empty(successors: Sequence[View], views: Views) -> bool:
         return False
     successor_ids = {view.id for view in successors}
     other_owners = [view for view in views.primaries if view.me.slots and view.id not in successor_ids]
-    # With few keys, other shards are empty as well.
+    # If another shard is empty as well, the cluster may just have few keys.
     is_sparse = any(not view.key_count for view in other_owners)
     all_elected = all(was_elected(view) for view in successors)
     is_explained = is_sparse and all_elected
@@ -66,17 +68,21 @@ def _is_suspiciously_empty(successors: Sequence[View], views: Views) -> bool:
 
 
 def took_over_with_data(primary: View, views: Views) -> bool:
-    """Whether a primary took over with data from its own shard. If it has no keys, see `was_elected`."""
+    """Whether a primary took over with data from its own shard.
+
+    For a primary without keys, see also `was_elected`.
+    """
     histories = {view.info.get("master_replid") for view in views.primaries}
-    # If its earlier history continues on another primary, it was a replica in that primary's shard.
+    # If its previous replication ID is another primary's current ID, it was a replica in that other shard.
     own_shard = primary.info.get("master_replid2") not in histories
     return took_over(primary) and own_shard and not _has_empty_slots(primary, views)
 
 
 def was_elected(primary: View) -> bool:
-    """Whether a primary won an automatic election, which a replica starts only if it was recently in sync.
+    """Whether a primary won an automatic election. A replica starts one only if it was recently in sync.
 
-    Redis 6.2 does not count CLUSTER FAILOVER, so there the offset has to show that it had synced.
+    Redis 6.2 has no command statistics for CLUSTER FAILOVER, so a manual failover looks like an automatic
+    one. On that version, the replication offset must also show that the node had synced.
     """
     voted = VOTES in primary.cluster
     automatic = "told_to_fail_over" not in primary.info and "stats_reset" not in primary.info
@@ -89,7 +95,8 @@ def was_elected(primary: View) -> bool:
 def _has_empty_slots(primary: View, views: Views) -> bool:
     """Whether a primary has clearly more slots than all others, and clearly fewer keys per slot.
 
-    That is the only trace of slots that were given away with SETSLOT, or on Redis 6.2.
+    This reveals slots that the primary got without their keys. It is the only trace of such slots if they
+    were assigned with SETSLOT, or if the server is Redis 6.2.
     """
     slot_count = len(primary.me.slots)
     others = [view for view in views.primaries if view.me.slots and view is not primary]
@@ -98,7 +105,8 @@ def _has_empty_slots(primary: View, views: Views) -> bool:
     for other in others:
         other_slot_count = len(other.me.slots)
         has_more_slots = slot_count > _IMBALANCE_FACTOR * other_slot_count
-        # A density is the keys per slot. Both are multiplied by both slot counts, to avoid a division.
+        # Compare the keys per slot (the density). To avoid a division, both densities are multiplied by both
+        # slot counts.
         density_with_margin = _IMBALANCE_FACTOR * primary.key_count * other_slot_count
         other_density = other.key_count * slot_count
         is_sparser = density_with_margin < other_density

@@ -17,12 +17,12 @@ def is_barred(view: View) -> bool:
     no_failover = borrowed.original_settings(view.config).get(NO_FAILOVER)
     if no_failover:
         return no_failover == "yes"
-    # The flag in the node's own line (since Redis 5.0) covers users who are not allowed to run CONFIG.
+    # If CONFIG is not allowed, use the flag in the node's own CLUSTER NODES line (since Redis 5.0).
     return "nofailover" in view.me.flags
 
 
 def barred_promotion_warning(name: str) -> Problem:
-    """Return the warning, without a hint, that a run promotes a barred replica for lack of another."""
+    """Return a warning, without a hint, that a barred replica is promoted because no other is eligible."""
     message = f"{name} is promoted despite {NO_FAILOVER} yes, because no other replica is eligible."
     return warning("barred-promoted", message, name)
 
@@ -63,7 +63,7 @@ def borrowed_setting_warnings(views: Views) -> Iterator[Problem]:
 
 
 def unmarked_setting_warnings(views: Views) -> Iterator[Problem]:
-    """Yield warnings about nodes without a valid mark that have elections off, or a mark-like barrier."""
+    """Yield warnings about unmarked nodes with elections off, or with a barrier that looks like a mark."""
     unmarked = {name: view for name, view in views.items() if decode_mark(view.config) is None}
     lowered = [name for name, view in unmarked.items() if borrowed.is_lowered_without_mark(view.config)]
     if lowered:
@@ -90,7 +90,8 @@ def unmarked_setting_warnings(views: Views) -> Iterator[Problem]:
             hint=f"if this is unintended, run CONFIG SET {NO_FAILOVER} no on {join_words(barred)}, and make "
             "the same change in the config file",
         )
-    # Either a user reverted the other settings after an interrupted run, or this is the user's own value.
+    # A barrier can look like a mark without being a valid one. Either a user reverted the other settings
+    # after an interrupted run, or the barrier is the user's own value.
     mark_like = [name for name, view in not_lowered.items() if is_mark(view.config.get(BARRIER, ""))]
     if mark_like:
         barrier = views[mark_like[0]].config[BARRIER]

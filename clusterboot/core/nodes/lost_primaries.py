@@ -1,9 +1,9 @@
 """Finds lost primaries whose slots no other node serves, and the replicas that have their keys. Pure.
 
 To be elected, a replica needs the votes of a majority of the primaries with slots. It must also have heard
-from its own primary recently, and at least once since the replica started (cluster_legacy.c,
-clusterHandleSlaveFailover). If no replica is elected, the operator must decide whether the primary is dead,
-because clusterboot cannot tell a dead primary from a network partition.
+from its own primary recently, and a replica that has restarted must have heard from it since the restart
+(cluster_legacy.c, clusterHandleSlaveFailover). If no replica is elected, the operator must decide whether the
+primary is dead, because clusterboot cannot tell a dead primary from a network partition.
 """
 
 from __future__ import annotations
@@ -16,10 +16,11 @@ from clusterboot.base.slots import Slots, union
 from clusterboot.core.nodes.leftover_settings import is_barred
 from clusterboot.core.nodes.views import Peer, View, Views, to_int
 
-# The default of repl-ping-replica-period. Servers add it to the maximum data age that still lets a replica be
-# elected.
+# The default of repl-ping-replica-period. A replica can be elected only if its data is not too old, and
+# servers add this period to that age limit.
 _PING_SECONDS = 10
-# The flags for a node that others have lost contact with. Without a majority, 'fail?' never becomes 'fail'.
+# A node gets one of these flags when others lose contact with it. 'fail?' is included because it never
+# becomes 'fail' without a majority.
 LOST_FLAGS = frozenset({"fail", "fail?", "noaddr"})
 
 
@@ -58,14 +59,15 @@ def find_lost_primaries(views: Views) -> Iterator[LostPrimary]:
 def successor_of(node_id: str, views: Views) -> View | None:
     """Return the replica that has received the most data from a lost primary, or None.
 
-    Only replicas with keys in the primary's slots count. A replica that came back empty, or from another
-    shard, would overwrite the other replicas if it were promoted.
+    The candidates are the replicas that have keys in the primary's slots. A replica that came back empty, or
+    that came from another shard, would overwrite the other replicas if it were promoted.
 
-    If no replica has such keys, an empty replica counts if it has received data from the primary since it
-    started. It does not count if it is now in sync with another server at the primary's address.
+    If no replica has such keys, an empty replica is a candidate if it has received data from the primary
+    since the replica started. But it is excluded if it is now in sync with another server at the primary's
+    address.
 
-    Offsets are comparable only under the same replication ID. So the candidates are the replicas that have
-    the same replication ID as the replica that heard from the primary last.
+    Offsets are comparable only under the same replication ID. So this takes the replication ID of the
+    candidate that heard from the primary last, and compares only the candidates with that ID.
     """
     replicas = [view for view in views.values() if view.me.primary_id == node_id]
     candidates = [view for view in replicas if view.shard_keys]
@@ -88,13 +90,16 @@ def _silence_seconds(replica: View) -> float:
 
 
 def link_down_seconds(view: View) -> int | None:
-    """Return the seconds since a replica last heard from its primary; None if it has not since it started."""
+    """Return the seconds since a replica last heard from its primary.
+
+    Returns None if the replica has not heard from its primary since the replica started.
+    """
     seconds = view.info.get("master_link_down_since_seconds", "0")
     return None if seconds == "-1" else to_int(seconds)
 
 
 def members_unaware_of(replica: View, views: Views) -> list[View]:
-    """Return the members that know a replica's primary but not the replica, and so ignore it."""
+    """Return the members that know a replica's primary but not the replica. They ignore the replica."""
     primary_id = replica.me.primary_id or ""
     unaware = []
     for view in views.values():
@@ -113,13 +118,14 @@ def is_electable(view: View, views: Views) -> bool:
     if factor == 0:
         return True  # the age of its data does not matter
     data_age = link_down_seconds(view)
-    # Servers subtract one timeout from the replica's data age, since detecting the failure takes that long.
+    # Add 1 to the factor, because servers subtract one timeout from the replica's data age. Detecting the
+    # failure takes that long.
     max_data_age = (factor + 1) * view.node_timeout + _PING_SECONDS
     return data_age is not None and data_age <= max_data_age
 
 
 def has_majority(views: Views, gone: int) -> bool:
-    """Return whether the primaries that serve slots are a majority; `gone` is the number of lost ones."""
+    """Return whether the primaries that serve slots are a majority; `gone` is how many primaries are lost."""
     return len(_voter_ids(views)) > gone
 
 
@@ -136,11 +142,13 @@ def _voter_ids(views: Views) -> set[str]:
 
 
 def takeover_order(views: Views, dead: Collection[str]) -> Iterator[tuple[LostPrimary, bool]]:
-    """Yield the lost primaries in takeover order, each with whether its `successor` can be elected.
+    """Yield the lost primaries in takeover order, each with a flag: whether its `successor` can be elected.
 
-    Only primaries with a successor and whose ID is in `dead` are included. An election needs a majority of
-    the primaries, so replicas take over without a vote until there is one. A primary comes first if another
-    server may be answering at its address, because its replicas would sync from that server.
+    A primary is included only if it has a successor and its ID is in `dead`. An election needs a majority of
+    the primaries, so replicas take over without a vote until a majority exists.
+
+    A primary comes first if another server may be answering at its address, because the primary's replicas
+    would sync from that server.
     """
     lost = list(find_lost_primaries(views))
     lost.sort(key=_takeover_rank)
