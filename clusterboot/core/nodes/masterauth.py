@@ -13,11 +13,12 @@ from clusterboot.core.nodes.views import Views, group_pairs
 from clusterboot.errors import Kind, Problem, refusal, warning
 from clusterboot.topology import Auth, Node
 
-_Pairs = Mapping[str, str]  # by node name, the node that it syncs from, now or after a failover
+# Maps a node's name to the name of the node that it syncs from, now or after a failover.
+_Pairs = Mapping[str, str]
 
-# Hints use this variable if the topology names no variable or file for the password. In that case the
-# password was typed, is in the topology itself, or belongs to another user. The name is not PASSWORD, because
-# the topology may use that for clusterboot's own login.
+# Hints use this environment variable if the topology names no variable or file for the password. In that case
+# the password was typed, is in the topology itself, or belongs to another user. The variable is not called
+# PASSWORD, because the topology may use that name for clusterboot's own login.
 _AUTH_VARIABLE = "MASTERAUTH"
 # In the shell, "${NAME:?text}" stops with that text if the variable is not set.
 _PASSWORD_FROM_VARIABLE = '"${' + _AUTH_VARIABLE + ':?set it to the password}"'
@@ -30,13 +31,17 @@ def primary_by_replica(views: Views) -> dict[str, str]:
 
 
 def _lacks_auth(name: str, source: str, views: Views) -> bool:
-    """Whether `source` requires a password and the node `name`, which would replicate it, has none."""
+    """Whether `source` requires a password, and the node `name` has no masterauth to sync from `source`."""
     requires_password = views[source].config.get("requirepass") == "set"
     return requires_password and views[name].config.get("masterauth") == ""
 
 
 def _partners(pairs: _Pairs, views: Views) -> dict[str, str]:
-    """Return, for each node, the node whose password it needs: its primary, a replica, or else itself."""
+    """Return, for each node, the node whose password it needs.
+
+    A replica needs its primary's password. A primary needs the password of one of its replicas, to sync from
+    that replica after a failover. Any other node is paired with itself.
+    """
     primary_of = {**primary_by_replica(views), **pairs}
     replica_of = {primary: name for name, primary in primary_of.items()}
     partners = replica_of | primary_of  # a node that has both needs its primary's password
@@ -44,7 +49,8 @@ def _partners(pairs: _Pairs, views: Views) -> dict[str, str]:
 
 
 def _missing_auth_remedy(pairs: _Pairs, views: Views, nodes: Iterable[Node]) -> dict[str, Any]:
-    # A primary without a password rejects a replica that sends one.
+    # Set masterauth only where the partner requires a password. A primary without a password rejects a
+    # replica that sends one.
     partners = _partners(pairs, views)
     lacking = {name: partner for name, partner in partners.items() if _lacks_auth(name, partner, views)}
     return _login_remedy(lacking, views, nodes, user=_replication_user(views))
@@ -66,7 +72,10 @@ def masterauth_remedy(views: Views, nodes: Iterable[Node]) -> dict[str, Any]:
 
 
 def _login_remedy(partners: _Pairs, views: Views, nodes: Iterable[Node], user: str | None) -> dict[str, Any]:
-    """Return problem fields that make nodes log in to their `partners` as `user` or the default user."""
+    """Return the problem fields (hint, commands) that let each node log in to its partner.
+
+    The nodes log in as `user`, or as the default user if `user` is None.
+    """
     auths = {node.name: node.auth for node in nodes if node.auth}
     logins = {name: auths.get(partner, Auth()) for name, partner in partners.items()}
     username = user or "default"
@@ -87,7 +96,8 @@ def _login_remedy(partners: _Pairs, views: Views, nodes: Iterable[Node], user: s
             settings.append((f"masteruser {quote(user)}", name))
     for name, password in passwords.items():
         settings.append((f"masterauth {password or _PASSWORD_FROM_VARIABLE}", name))
-    # If a node requires a password and answered without `auth` in the topology, the password was typed.
+    # If a node requires a password but has no `auth` in the topology, the user typed the password. The
+    # commands must then ask for it too.
     ask_pass = any(name not in auths and views[name].config.get("requirepass") == "set" for name in partners)
     all_or_these = "all" if len(partners) == len(views) else "these"
     hint = f"{preparation}run this, and make the same change in the config files of {all_or_these} nodes:"
@@ -117,7 +127,7 @@ def masterauth_refusals(primary_of: _Pairs, views: Views, nodes: Iterable[Node])
 
 
 def masterauth_warnings(primary_of: _Pairs, views: Views, nodes: Iterable[Node]) -> Iterator[Problem]:
-    """Yield a warning about primaries that could not replicate their replicas after a failover."""
+    """Yield a warning about primaries that lack the password to sync from their replicas after a failover."""
     # After a failover, the roles are swapped.
     pairs = {}
     for replica, primary in primary_of.items():

@@ -11,17 +11,18 @@ from clusterboot.core.nodes.views import View, Views, to_int
 from clusterboot.errors import Problem, warning
 from clusterboot.topology import Topology
 
-# At this share of maxmemory, there is still time to move slots, which itself needs some memory, before a
-# server rejects writes or evicts keys.
+# A server is nearly full at this percentage of maxmemory. There is then still time to move slots before the
+# server rejects writes or evicts keys. The move itself needs some memory.
 NEARLY_FULL_PERCENT = 90
-# Balancing is suggested only if it would leave every primary at or below this share, with room to grow. Above
-# that, only more memory helps.
+# Balancing is suggested only if it would leave every primary at or below this percentage of maxmemory, with
+# room to grow. If a primary would stay above it, only more memory helps.
 SAFE_PERCENT = 80
 # A client's buffers and one write may use this many bytes.
 _WRITE_BYTES = 1_000_000
-# On a small node, they use at most this fraction of maxmemory.
+# On a small node, the buffers and the write are assumed to use at most this fraction of maxmemory.
 _WRITE_FRACTION = 0.02
-# Memory that a server uses besides its keys and their tables. `used_memory_dataset` also omits the tables.
+# Memory that a server uses besides its keys and their hash tables. `data_size` subtracts these fields instead
+# of reading `used_memory_dataset`, because that field leaves out the hash tables.
 _OVERHEAD_FIELDS = (
     "used_memory_startup",
     "mem_replication_backlog",
@@ -35,7 +36,7 @@ def memory_and_limit(view: View) -> tuple[int | None, int | None]:
     """Return a node's used memory and its maxmemory, in bytes.
 
     Used memory is the figure that the server compares with maxmemory (getMaxmemoryState). Both values are
-    None if the node rejects INFO. The second is also None if there is no limit.
+    None if the node rejects INFO. The maxmemory is also None if there is no limit.
     """
     total = to_int(view.info.get("used_memory", ""))
     not_counted = to_int(view.info.get("mem_not_counted_for_evict", ""))
@@ -53,7 +54,7 @@ def free_memory(view: View) -> float:
 
 
 def write_margin(view: View) -> float:
-    """Return the bytes below its maxmemory that a node needs for a client's buffers and one write."""
+    """Return how many free bytes a node needs below its maxmemory for a client's buffers and one write."""
     _, limit = memory_and_limit(view)
     return min(_WRITE_BYTES, _WRITE_FRACTION * (limit or 0))
 
@@ -66,12 +67,14 @@ def is_full(view: View) -> bool:
     used, limit = memory_and_limit(view)
     if not used or not limit:
         return False
-    # Once a rejected client disconnects and its buffers are freed, the node is just below its limit.
+    # If the node has rejected writes before, treat it as full slightly below its limit too. Once a rejected
+    # client disconnects and its buffers are freed, a full node is just below its limit.
     margin = write_margin(view) if "errorstat_OOM" in view.info else 0
     has_room = used <= limit - margin
     if has_room or not view.me.slots:
         return False
-    # After slots have moved away, Redis deletes their keys in the background, in one of two ways.
+    # A node that is still freeing memory is not reported as full. After slots have moved away, Redis deletes
+    # their keys in the background, either by lazy freeing or by trimming.
     pending_frees = to_int(view.info.get("lazyfree_pending_objects", ""))
     running_trims = to_int(view.cluster.get("cluster_slot_migration_active_trim_running", ""))
     if pending_frees or running_trims:
@@ -105,7 +108,7 @@ def has_backlog(view: View) -> bool:
 
 
 def backlog_headroom(view: View) -> int:
-    """Return how many bytes a node's replication backlog can still grow; they count toward maxmemory."""
+    """Return by how many bytes a node's replication backlog can still grow. It counts toward maxmemory."""
     size = to_int(view.info.get("repl_backlog_size", ""))
     return max(0, size - to_int(view.info.get("mem_replication_backlog", "")))
 
@@ -124,22 +127,22 @@ def uneven_memory_warnings(topology: Topology, views: Views) -> Iterator[Problem
         return  # retiring members give up their slots anyway
     total_used = 0
     limits = {}
-    percent = {}
+    percent_by_name = {}
     for view in serving:
         used, limit = memory_and_limit(view)
         if not used or not limit:
             return
         total_used += used
         limits[view.name] = limit
-        percent[view.name] = percent_full(used, limit)
+        percent_by_name[view.name] = percent_full(used, limit)
     weights = {node.name: node.weight for node in topology.nodes if node.name in limits}
     used_per_weight = total_used / sum(weights.values())
     balanced_percents = [percent_full(used_per_weight * weights[name], limits[name]) for name in weights]
     highest_balanced_percent = max(balanced_percents)
-    emptiest_first = sorted(percent, key=lambda name: percent[name])
+    emptiest_first = sorted(percent_by_name, key=lambda name: percent_by_name[name])
     fullest = emptiest_first[-1]
     runner_up = emptiest_first[-2]
-    if percent[fullest] < NEARLY_FULL_PERCENT or highest_balanced_percent > SAFE_PERCENT:
+    if percent_by_name[fullest] < NEARLY_FULL_PERCENT or highest_balanced_percent > SAFE_PERCENT:
         return
     if is_full(views[fullest]):
         return  # a primary that already rejects writes is reported as not Ready instead, with the same hint
@@ -148,6 +151,6 @@ def uneven_memory_warnings(topology: Topology, views: Views) -> Iterator[Problem
         explicit_slots = any(node.slots is not None for node in topology.nodes)
         extra_step = ", remove 'slots' from its nodes" if explicit_slots else ""
         hint = f"set 'balance: memory' in the topology file{extra_step}, then {hint}"
-    usage = f"{fullest} uses {percent[fullest]}% of its maxmemory"
-    message = f"{usage}, but no other primary uses more than {percent[runner_up]}%."
+    usage = f"{fullest} uses {percent_by_name[fullest]}% of its maxmemory"
+    message = f"{usage}, but no other primary uses more than {percent_by_name[runner_up]}%."
     yield warning("memory-uneven", message, fullest, hint=hint)

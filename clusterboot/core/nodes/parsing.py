@@ -1,8 +1,10 @@
 """Parses node replies into the parts of a view. Pure.
 
-Replies are not trusted: unreadable text raises ValueError with a readable message, unknown fields are
-ignored, and no result grows faster than its input. A CLUSTER NODES line looks like this (cluster_legacy.c,
-representClusterNodeFlags and clusterGenNodeDescription; redis.io/commands/cluster-nodes):
+Replies are not trusted. Text that cannot be parsed raises ValueError with a readable message, and unknown
+fields are ignored. The size of a result is at most proportional to the size of the reply.
+
+A CLUSTER NODES line looks like this (cluster_legacy.c, representClusterNodeFlags and
+clusterGenNodeDescription; redis.io/commands/cluster-nodes):
 
     id ip:port@bus[,hostname[,aux=value…]] flags primary|- ping pong epoch link slot… [slot->-id]
 """
@@ -134,7 +136,7 @@ def parse_nodes(text: str, cache: LineCache | None = None) -> tuple[Peer, ...]:
 
 
 def with_unlinked(peers: tuple[Peer, ...], links: Iterable[object]) -> tuple[Peer, ...]:
-    """Return `peers`, flagged as disconnected if the CLUSTER LINKS reply has no established link to them."""
+    """Return `peers`, and flag a peer as disconnected if CLUSTER LINKS shows no established link to it."""
     linked = {id_ for id_, established in link_states(links) if established}
     return with_disconnected(peers, {peer.id for peer in peers} - linked)
 
@@ -159,10 +161,12 @@ def parse_links(links: Iterable[object], direction: str) -> Iterator[dict[str, s
 
 
 def with_silent(peers: tuple[Peer, ...], reply: str, cluster: Mapping[str, str]) -> tuple[Peer, ...]:
-    """Return `peers`, flagged as disconnected if they do not answer. This is a guess, without CLUSTER LINKS.
+    """Return `peers`, and flag a peer as disconnected if it seems not to answer.
 
-    `reply` is the CLUSTER NODES reply that `peers` came from, and `cluster` has the CLUSTER INFO fields. It
-    takes a few seconds to detect a node that was dialed but never answered.
+    This is a guess, for callers that have no CLUSTER LINKS reply. It takes a few seconds to detect a node
+    that was dialed but never answered.
+
+    `reply` is the CLUSTER NODES reply that `peers` came from, and `cluster` has the CLUSTER INFO fields.
     """
     isolated = cluster.get("cluster_stats_messages_received") == "0"
     if isolated:
@@ -187,7 +191,10 @@ def recently_heard_ids(reply: str) -> set[str]:
 
 
 def _server_time(reply: str) -> int:
-    """Approximate the server's clock, in milliseconds. This works because it pings some node every second."""
+    """Estimate the server's clock, in milliseconds, as the latest ping or pong time in CLUSTER NODES.
+
+    The estimate is close, because a server pings some node every second.
+    """
     times = []
     for _, sent, pong in _PING_PONG.findall(reply):
         times += [int(sent), int(pong)]
@@ -200,10 +207,11 @@ def never_answered_ids(reply: str) -> set[str]:
 
 
 def last_pong_times(reply: str, view: View) -> dict[str, float]:
-    """Return when a node last heard from each peer that it has lost, in seconds after the node started.
+    """Return when a node last heard from each unhealthy peer, in seconds since the node's own start.
 
-    `reply` is the node's CLUSTER NODES reply. A server initializes every last-pong time to its start time.
-    The result is up to a second too high, because the uptime is the difference of two whole seconds.
+    `reply` is the node's CLUSTER NODES reply. A server initializes every last-pong time to its start time, so
+    the result is near 0 for a peer that has not answered since then. Each result is up to a second too high,
+    because the server computes its uptime from two times in whole seconds.
     """
     lost = {peer.id for peer in view.peers if not peer.healthy}
     now_seconds = to_int(view.info.get("server_time_usec", "")) / 10**6  # 0 if INFO does not show it
@@ -218,7 +226,7 @@ def last_pong_times(reply: str, view: View) -> dict[str, float]:
 
 
 def with_disconnected(peers: tuple[Peer, ...], lost: Collection[str]) -> tuple[Peer, ...]:
-    """Return `peers`, flagged as disconnected if their ID is in `lost`."""
+    """Return `peers`, and flag a peer as disconnected if its ID is in `lost`."""
     flagged = []
     for peer in peers:
         is_newly_lost = peer.connected and peer.id in lost
@@ -302,8 +310,9 @@ def parse_info(*replies: object) -> tuple[dict[str, str], dict[int, int]]:
     """Return the fields of INFO that clusterboot uses, and the number of keys by database.
 
     Key counts come from the keyspace section (`db0:keys=1,expires=0,…`), because DBSIZE counts only the
-    selected database. Those lines are also among the fields. `module` is the only field that INFO repeats,
-    once per module, so its value here contains all of those lines.
+    selected database. The keyspace lines are also returned among the fields.
+
+    `module` is the only field that INFO repeats, once per module. So its value here has all the module lines.
     """
     fields = parse_fields(*replies)
     if "module" in fields:

@@ -1,7 +1,7 @@
 """Which port and address nodes use to reach each other, and which node a replica syncs from. Pure.
 
 A node may have separate ports for clients, for other nodes and for its replicas. That happens if clients use
-TLS and the nodes do not, and with cluster-announce-client-port.
+TLS and the nodes do not. It also happens if cluster-announce-client-port is set.
 """
 
 from __future__ import annotations
@@ -18,7 +18,8 @@ def peer_port(node: View, *, tls: bool) -> int:
     """Return the port at which other nodes reach `node` with or without TLS.
 
     If CONFIG is refused, the fallback is `me.port` from CLUSTER NODES. That is the port for clients such as
-    clusterboot: the TLS port if they use TLS, and cluster-announce-client-port on Valkey 9.1.
+    clusterboot. It is the TLS port if the client uses TLS. On Valkey 9.1, it is cluster-announce-client-port
+    if that is set.
     """
     setting = "cluster-announce-tls-port" if tls else "cluster-announce-port"
     announced = to_int(node.config.get(setting, ""))
@@ -35,8 +36,9 @@ def _listening_port(node: View, *, tls: bool) -> int:
 def dialed_port(caller: View, node: View, link: Literal["cluster", "replication"]) -> int:
     """Return the port at which `caller` reaches `node`, either for replication or for everything else.
 
-    The caller's tls-replication and tls-cluster decide this (getNodeDefaultReplicationPort and
-    getNodeDefaultClientPort in cluster_legacy.c). Before Redis 7.2, tls-cluster decides both.
+    The caller's settings decide whether this is the TLS port: tls-replication for replication, and
+    tls-cluster for everything else (getNodeDefaultReplicationPort and getNodeDefaultClientPort in
+    cluster_legacy.c). Before Redis 7.2, tls-cluster decides in both cases.
     """
     setting = "tls-cluster" if syncs_by_tls_cluster(caller) else f"tls-{link}"
     uses_tls = caller.config.get(setting) == "yes"
@@ -74,7 +76,10 @@ def redis_cli_line(host: str, port: int, auth: Auth | None, tls: Tls | None = No
 
 
 def cli_options(options: dict[str, object], tls: Tls | None) -> str:
-    """Return shell-quoted redis-cli options, including TLS. None omits an option; "" gives a bare flag."""
+    """Return shell-quoted redis-cli options, including the options for TLS.
+
+    An option whose value is None is omitted. An option whose value is "" becomes a flag without a value.
+    """
     bare_flag = ""
     tls_options: dict[str, object] = {}
     if tls is not None:
@@ -115,17 +120,18 @@ def is_dialing(replica: View, node: View) -> bool:
     is_port_unknown = port == 0
     if is_port_unknown or port == dialed_port(caller=replica, node=node, link="replication"):
         return True
-    # These are fallbacks for when CONFIG is refused.
+    # If CONFIG is refused, `dialed_port` may be wrong, so also accept the node's other known ports.
     return port in (node.me.port, _listening_port(node, tls=False))
 
 
 def may_dial(replica: View, line: Peer) -> bool:
     """Whether a replica may be looking for its primary at the address in `line`, where nothing answers now.
 
-    If clients use a different port than replicas, `line` shows the clients' port, so only hosts are compared.
+    If clients use a different port than replicas do, `line` shows the port for clients. In that case only the
+    hosts are compared.
     """
     host, port = replica.sync_source
-    # The other node does not answer, so the replica's own ports stand in for that node's.
+    # The node in `line` does not answer, so assume that it has separate ports if the replica does.
     own_replication_port = dialed_port(caller=replica, node=replica, link="replication")
     has_separate_ports = replica.me.port != own_replication_port
     return host == line.ip and (port == line.port or has_separate_ports)
@@ -135,8 +141,8 @@ def dials_old_address(replica: View, primary: View) -> bool:
     """Whether a replica is still dialing an old address of `primary`, although it lists the new one.
 
     If a Redis replica first learns the new address from a third node, it keeps dialing the old one until the
-    next CLUSTER REPLICATE. Valkey 8 has fixed this (valkey-io/valkey#965) and is skipped, because it may
-    list a client address, which would look like a mismatch.
+    next CLUSTER REPLICATE. Valkey 8 has fixed this (valkey-io/valkey#965). The check skips Valkey 8 and
+    later, because their CLUSTER NODES may list an address for clients, which would look like a mismatch.
     """
     host, port = replica.sync_source
     if replica.kind == "valkey" and replica.version.major >= 8:
@@ -152,7 +158,7 @@ def dials_old_address(replica: View, primary: View) -> bool:
     if line.ip != host:
         return True
     if port == 0:
-        # The port may be unknown. But a replica that uses TLS really dials port 0 if it started before its
-        # primary had a tls-port.
+        # Port 0 may only mean that the port is unknown. But a replica that uses TLS really dials port 0 if it
+        # started before its primary had a tls-port. That address is outdated once the primary has a tls-port.
         return replica.info.get("master_port") == "0" and to_int(primary.config.get("tls-port", "")) > 0
     return port != dialed_port(caller=replica, node=primary, link="replication")

@@ -20,9 +20,12 @@ def has_replicated(view: View) -> bool:
 def was_promoted(view: View) -> bool:
     """Whether a primary was previously a replica.
 
-    A server that starts from an RDB file also has a second replication ID, but has received nothing. Redis
-    also counts the slots that it imports in a task as received. So after a task, the promotion must have left
-    a trace. `observe/survey` records "ran_slot_task" and "promoted_by_command".
+    A promoted replica has a second replication ID and has received replication data. A server that starts
+    from an RDB file also has a second replication ID, but has received nothing.
+
+    Redis also counts the slots that it imports in an atomic move as received data. So if Redis has taken
+    part in such a move, more evidence is required: votes in an election, or a command that promoted it.
+    `observe/survey` records the move as "ran_slot_task" and the command as "promoted_by_command".
     """
     has_second_id = to_int(view.info.get("second_repl_offset", "")) > 0
     if view.info.get("role") != "master" or not has_second_id:
@@ -34,7 +37,10 @@ def was_promoted(view: View) -> bool:
 
 
 def was_demoted(before: View, after: View) -> bool:
-    """Return whether a primary has been a replica in between. Each promotion sets master_replid2."""
+    """Return whether a primary was a replica at some time between the views `before` and `after`.
+
+    This detects the promotion that made it a primary again, because each promotion sets master_replid2.
+    """
     previous_id = after.info.get("master_replid2", "")
     is_set = previous_id.strip("0") != ""  # all zeros means that there is none
     is_new = is_set and previous_id != before.info.get("master_replid2")
@@ -44,8 +50,8 @@ def was_demoted(before: View, after: View) -> bool:
 def took_over(view: View) -> bool:
     """Whether a primary got its slots in a failover, and has not restarted since.
 
-    `observe/survey` records "given_slots" if it has run DELSLOTS, as it must before it takes another node's
-    slots with ADDSLOTS. Such slots come without their keys.
+    This is False if the primary has run DELSLOTS, which `observe/survey` records as "given_slots". A node
+    must run DELSLOTS before it takes another node's slots with ADDSLOTS. Such slots come without their keys.
     """
     return was_promoted(view) and "given_slots" not in view.info
 
@@ -62,8 +68,9 @@ def started_without_aof(view: View) -> bool:
     received a MEET must know its peers from nodes.conf, so it has restarted. That reasoning fails if the MEET
     counters were reset, which `observe/survey` records as "stats_reset".
 
-    Without the RDB preamble, aof_base_size is also 0 for an AOF that was created or rewritten empty, however
-    much has been added since. Then only an empty AOF is suspect, and only on a node that has save points.
+    Without the RDB preamble, aof_base_size is also 0 for an AOF that was empty when it was created or last
+    rewritten. It stays 0 however much is appended. So without the preamble, this is True only if the AOF is
+    still empty, the node has not replicated, and the node has save points.
     """
     has_new_aof = view.info.get("aof_base_size") == "0" and view.version.major >= 7
     if not has_new_aof or "stats_reset" in view.info:
@@ -78,10 +85,10 @@ def started_without_aof(view: View) -> bool:
 
 
 def is_in_sync_with(replica: Mapping[str, str], primary: Mapping[str, str]) -> bool:
-    """Whether a replica follows this very primary, given both nodes' INFO replication fields.
+    """Whether a replica is in sync with this particular primary, given both nodes' INFO replication fields.
 
-    A link that is up may lead to another shard. A restarted primary also has a new replication ID, even
-    before its replica notices the restart.
+    The replication IDs must match, because a link that is up may lead to another shard. This also detects a
+    restarted primary: it has a new replication ID, even before its replica notices the restart.
     """
     same_history = replica.get("master_replid") == primary.get("master_replid")
     return same_history and replica.get("master_link_status") == "up"
@@ -96,7 +103,8 @@ def shares_history(replica: View, primary: View) -> bool:
 def bytes_ahead(replica: View, primary: View) -> float:
     """Return how many replicated bytes a replica has that `primary` lacks; 0 or less if none.
 
-    Returns inf if this cannot be known because they share no history, for example after one has restarted.
+    Returns inf if the two nodes share no history, for example after one has restarted. Their offsets then
+    cannot be compared.
     """
     if not replica.key_count:
         return 0

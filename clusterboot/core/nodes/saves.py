@@ -1,4 +1,4 @@
-"""Tells from INFO persistence how far a node has got with saving an RDB file or rewriting its AOF."""
+"""Reads from INFO persistence how far a node has progressed in saving an RDB file or rewriting its AOF."""
 
 from __future__ import annotations
 
@@ -7,7 +7,8 @@ from collections.abc import Mapping
 from clusterboot.core.nodes.memory import memory_and_limit
 from clusterboot.core.nodes.views import View, to_int
 
-# For each kind of child process, the field that shows whether it is running, and its age in seconds.
+# Each kind of child process has two INFO fields. The key is the field that shows whether the process is
+# running, and the value is the field with its age in seconds.
 _CHILD_PROCESS_FIELDS = {
     "rdb_bgsave_in_progress": "rdb_current_bgsave_time_sec",
     "aof_rewrite_in_progress": "aof_current_rewrite_time_sec",
@@ -24,8 +25,9 @@ def is_saving(persistence: Mapping[str, str]) -> bool:
 def is_writing_aof(persistence: Mapping[str, str]) -> bool:
     """Return whether a node's AOF may be incomplete, because a rewrite is running or has yet to start.
 
-    INFO does not tell the rewrite after a full sync from later ones. But if that one fails, it is scheduled
-    again, whereas a later one that fails leaves a complete AOF (backgroundRewriteDoneHandler).
+    The AOF is incomplete during the rewrite that follows a full sync. INFO does not distinguish that rewrite
+    from later ones, so any rewrite counts. A failed rewrite needs no separate check: the rewrite after a full
+    sync is scheduled again, and a later rewrite leaves a complete AOF (backgroundRewriteDoneHandler).
     """
     is_running = persistence.get("aof_rewrite_in_progress") == "1"
     is_scheduled = persistence.get("aof_rewrite_scheduled") == "1"
@@ -33,7 +35,7 @@ def is_writing_aof(persistence: Mapping[str, str]) -> bool:
 
 
 def describe_save(name: str, persistence: Mapping[str, str]) -> str:
-    """Return what a run is waiting for while a node saves or rewrites its AOF, and how far that has got."""
+    """Return a status line that says which save or AOF rewrite a run is waiting for, and its progress."""
     if persistence.get("rdb_bgsave_in_progress") == "1":
         goal = "saved its keys"
         seconds = persistence.get("rdb_current_bgsave_time_sec", "")
@@ -49,9 +51,12 @@ def describe_save(name: str, persistence: Mapping[str, str]) -> str:
 def save_progress(node: View, persistence: Mapping[str, str]) -> list[int]:
     """Return numbers that rise while a node's save or AOF rewrite is healthy, and stop if it is stuck.
 
-    Servers update the key count only every 1,024 keys (rdbSaveDb), so it stands still during big keys. Time
-    therefore counts too, but only for as long as a slow disk would need. Both limits come from the earlier
-    view `node`, because otherwise the periodic saves of a growing node would keep setting new records.
+    The numbers are the keys saved and the seconds elapsed. Servers update the key count only every 1,024 keys
+    (rdbSaveDb), so it stands still while big keys are saved. That is why the elapsed time is progress too.
+
+    The keys are capped at the node's key count. The seconds are capped at the time that a slow disk would
+    need. Both caps come from `node`, which is an earlier view. Otherwise, each periodic save of a growing
+    node would reach higher numbers than the last one, and would look like progress.
     """
     keys = min(to_int(persistence.get("current_save_keys_processed", "")), node.key_count)
     used_memory, _ = memory_and_limit(node)

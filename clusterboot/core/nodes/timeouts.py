@@ -2,8 +2,8 @@
 
 A new cluster opens all its links within seconds, and two cores manage about 6,000 links per second. A node
 drops and reopens any link that has no pong after half its timeout. If the timeout is too low for the number
-of nodes, they spend all their time reconnecting. So the high timeout is set even if a node's original timeout
-is lower. All timeouts are in milliseconds.
+of nodes, the nodes spend all their time reconnecting. So the high timeout is set even if a node's original
+timeout is lower. All timeouts are in milliseconds.
 """
 
 from __future__ import annotations
@@ -13,10 +13,10 @@ from __future__ import annotations
 TIMEOUT_SUFFIX = 37
 # Setting this timeout for a moment makes a node ping all other nodes.
 NUDGE_TIMEOUT_MS = 1000 + TIMEOUT_SUFFIX
-# How long that moment is. A node decides every 100 ms which nodes to ping (clusterCron).
+# How long a node keeps NUDGE_TIMEOUT_MS. A node decides every 100 ms which nodes to ping (clusterCron).
 NUDGE_SECONDS = 0.15
 
-# Up to this many nodes open their links fast enough for a low timeout, unless they are busy.
+# A cluster of up to this many nodes opens its links fast enough for a low timeout, unless the nodes are busy.
 _FEW_NODES = 80
 # How fast two cores open links.
 _LINKS_PER_MS = 6
@@ -49,13 +49,14 @@ def raised_timeout(timeout: int, answer_seconds: float) -> int | None:
 def expected_answer_seconds(node_count: int, lowering_seconds: float) -> float:
     """Return how long `node_count` nodes will take to reply while they open their links.
 
-    The estimate is based on how long it took to lower their timers, and is valid if they share one host.
+    `lowering_seconds` is how long it took to lower a typical node's timers. The estimate is valid if the
+    nodes share one host.
     """
     return node_count * lowering_seconds / _LINKS_PER_LOWERING
 
 
 def _clamp_with_suffix(timeout: int) -> int:
-    """Return `timeout` within the range of a high timeout, cut to whole seconds, plus `TIMEOUT_SUFFIX`."""
+    """Clamp `timeout` to the range of a high timeout, round down to seconds, and add `TIMEOUT_SUFFIX`."""
     clamped = min(max(timeout, _MIN_TIMEOUT_MS), _MAX_TIMEOUT_MS)
     whole_seconds = clamped // 1000
     return whole_seconds * 1000 + TIMEOUT_SUFFIX

@@ -2,7 +2,8 @@
 
 A full sync sends an RDB file, and MIGRATE sends each key in the same format. The format has a number
 (RDB_VERSION in rdb.h), and a server rejects formats newer than its own: "Can't handle RDB format version".
-After 11, Valkey and Redis diverge: Valkey rejects 12 to 79 as foreign, and writes 80 or higher since 9.0.
+Valkey and Redis diverge after format 11. Valkey rejects formats 12 to 79 as foreign. Since version 9.0, it
+writes format 80 or higher.
 
 Valkey 9.0 and Redis 8.4 move slots atomically. In such a move, Valkey sends keys as commands, while Redis
 sends most of them in the MIGRATE format.
@@ -25,8 +26,9 @@ RdbFormat = int | None
 RdbFormats = Mapping[str, RdbFormat]
 MoveMethod = Literal["atomic", "copy"]
 
-# The first version that writes each format, newest first. Preview releases count as the next version: they
-# have an odd minor version, or 9 (7.0-rc1 calls itself 6.9.240).
+# Maps the first version that writes a format to that format's number, newest first. A preview release counts
+# as the next version. Its minor version is odd, or is 9 before a major release: 7.0-rc1 calls itself
+# 6.9.240.
 _REDIS_FORMATS = {
     (8, 11): 16,
     (8, 9): 15,
@@ -41,7 +43,8 @@ _REDIS_FORMATS = {
     (3, 0): 6,
 }
 _VALKEY_FORMATS = {(10, 0): 82, (9, 2): 81, (9, 0): 80, (7, 2): 11}
-# Redis changes its format in nearly every version, so each later version counts as a newer format.
+# Each Redis version after this one is assumed to have a newer format, because Redis changes its format in
+# nearly every version.
 _LAST_KNOWN_REDIS = (8, 12)
 # The last format that Redis and Valkey share.
 COMMON_FORMAT = 11
@@ -53,8 +56,8 @@ _FALLS_BACK_SINCE = (9, 1)
 # The first versions with atomic slot migration. Valkey refuses it if a module does not declare support.
 _ATOMIC_SINCE = {"valkey": (9, 0), "redis": (8, 4)}
 _ATOMIC_MOVE_FLAG = "handle-atomic-slot-migration"
-# The ranges of Redis versions that add extensions to every bus message, which servers before 7.0 then drop
-# (redis/redis#13465).
+# The Redis versions in these ranges add extensions to every bus message. Servers before 7.0 drop such
+# messages (redis/redis#13465).
 _SENDS_EXTENSIONS = (((7, 2, 0), (7, 2, 6)), ((7, 4, 0), (7, 4, 1)))
 _READS_EXTENSIONS_SINCE = (7, 0)
 # Redis puts a cluster secret into its bus messages where Valkey expects the client address:
@@ -92,7 +95,10 @@ def rdb_format_of(view: View) -> RdbFormat:
 
 
 def rdb_readable(sent: RdbFormat, reader: RdbFormat) -> bool:
-    """Return whether a server whose own format is `reader` can read the format `sent`; True if unknown."""
+    """Return whether a server whose own format is `reader` can read the format `sent`.
+
+    Returns True if either format is unknown.
+    """
     if sent is None or reader is None:
         return True
     is_valkey_format = sent in _VALKEY_ONLY
@@ -102,7 +108,7 @@ def rdb_readable(sent: RdbFormat, reader: RdbFormat) -> bool:
 
 
 def readable_if_relaxed(sent: RdbFormat, reader: View) -> bool:
-    """Return whether `sent` is a format of Redis that `reader` accepts with 'rdb-version-check relaxed'."""
+    """Return whether `sent` is a Redis format, and 'rdb-version-check relaxed' makes `reader` accept it."""
     return sent not in _VALKEY_ONLY and rdb_format_of(reader) in _VALKEY_ONLY
 
 
@@ -112,7 +118,7 @@ def server_title(view: View) -> str:
 
 
 def can_replicate(primary: View, replica: View) -> bool:
-    """Return whether the version of `replica` can replicate that of `primary`, whatever data it has."""
+    """Return whether the server versions let `replica` replicate `primary`, regardless of the data."""
     return rdb_readable(rdb_format_of(primary), rdb_format_of(replica))
 
 
@@ -180,7 +186,8 @@ def bus_version_problems(views: Views, *, members: bool = False) -> Iterator[Pro
 def replica_version_refusals(primary_of: Mapping[str, str], views: Views) -> Iterator[Problem]:
     """Yield the problems of replicas whose versions cannot read what their primaries will send.
 
-    A replica whose link to its primary is or was up keeps working; only a new full sync would fail.
+    A replica is skipped if its link to that primary is up or has been up. Such a replica keeps working, and
+    only a new full sync would fail.
     """
     planned: list[_Pair] = []
     running: list[_Pair] = []
@@ -217,7 +224,7 @@ def _replica_version_refusal(pairs: Sequence[_Pair], views: Views, hint: str) ->
 
 
 def failover_warnings(primary_of: Mapping[str, str], views: Views) -> Iterator[Problem]:
-    """Yield warnings for shards in which only one of two nodes can replicate the other.
+    """Yield warnings for shards whose versions allow replication in only one direction.
 
     An older replica of a newer primary keeps working after a failover, until it needs a full sync.
     """
@@ -273,8 +280,8 @@ def missing_modules(view: View | None, others: Iterable[View]) -> str:
     """Return a phrase such as "module ft" for the modules that a node is missing, or "" if there are none.
 
     A module is missing if one of the `others` has it, and the node lacks it or has an older version. If
-    `view` is None, all modules count as missing. A server exits when it loads data for a module that it
-    lacks, or data that its module cannot read (rdbLoadObject).
+    `view` is None, all modules count as missing. This matters because a server exits when it loads data of a
+    missing module, or data that its version of the module cannot read (rdbLoadObject).
     """
     own = view.modules if view else {}
     missing = set()
@@ -293,7 +300,7 @@ def missing_modules(view: View | None, others: Iterable[View]) -> str:
 def non_atomic_reason(source: View, target: View, members: Iterable[View] = ()) -> str:
     """Return why slots must be copied from `source` to `target`, or "" if they can move atomically.
 
-    Redis replicas must also understand atomic moves, so all `members` need to support them.
+    On Redis, replicas must also understand atomic moves, so all `members` need to support them.
     """
     if source.kind != target.kind:
         return "atomic moves do not work between Redis and Valkey"

@@ -12,7 +12,7 @@ from typing import Literal, NamedTuple, TypeVar
 from clusterboot.base.addresses import Endpoint
 from clusterboot.base.slots import Slots, union
 
-# Flags that keep a peer from counting as seen.
+# A peer with any of these flags is not `healthy`.
 UNHEALTHY_FLAGS = frozenset({"handshake", "noaddr", "fail", "fail?"})
 
 _HIDES_KEYS_SINCE = (8, 4)
@@ -31,8 +31,8 @@ class Peer(NamedTuple):
     replica has a `primary_id`. `connected` is the state of the lister's link to the node, and is True
     in the lister's own line. `hostname` is the node's announced hostname, or empty.
 
-    `migrating` and `importing` have the open slots, each with the ID of the other node in the move. They
-    appear only in a node's own line, though Valkey replicas repeat their primary's.
+    `migrating` and `importing` have the open slots, each with the ID of the other node in the move. Open
+    slots appear only in a node's own line. A Valkey replica also shows the open slots of its primary.
     """
 
     id: str
@@ -101,16 +101,20 @@ class Version(NamedTuple):
 
 
 class KeyDifference(NamedTuple):
-    """How an out-of-sync replica's keys differ from those of its source, the server it will sync from."""
+    """How the keys of an out-of-sync replica differ from the keys of the server it will sync from.
+
+    That server is called the source.
+    """
 
     compared: int = 0  # the number of the replica's keys that have been compared
-    missing: int = 0  # how many of those the source lacks
-    changed: int = 0  # how many of those have a different value on the source
+    missing: int = 0  # how many of the compared keys the source lacks
+    changed: int = 0  # how many of the compared keys have a different value on the source
     source_only: int = 0  # how many keys only the source has; known once the comparison is complete
     complete: bool = False
-    error: str = ""  # the error with which a node cut the comparison short
-    cluster_down: bool = False  # whether that error was only that the cluster is down
-    covered_by_newest: bool = True  # whether the shard's newest out-of-sync replica has all that this one has
+    error: str = ""  # the error from a node that ended the comparison early
+    cluster_down: bool = False  # whether that error only said that the cluster is down
+    # Whether the shard's newest out-of-sync replica has all the data that this replica has.
+    covered_by_newest: bool = True
 
     @property
     def harmless(self) -> bool:
@@ -124,12 +128,13 @@ class View:
 
     `info`, `cluster` and `config` have the fields of INFO, CLUSTER INFO and CONFIG GET as text.
 
-    `shard_keys` is set for a replica whose primary is gone or came back without some keys. It counts the
-    replica's keys in the shard's slots that the primary lacks. `reassigned_keys` has that count instead if
-    the primary has other keys, which means that it was given these slots without their keys.
+    `shard_keys` is set for a replica whose primary is gone, or whose primary came back without some keys. It
+    is the number of keys that the replica has and the primary lacks, in the shard's slots. If the primary has
+    many other keys in these slots, it was given the slots without their keys. The number is then in
+    `reassigned_keys` instead.
 
-    `misconf` is the error that a node returns for every client write and for PING if it cannot save. If PING
-    is not permitted, it is the permission error. It is empty if writes work.
+    A node that cannot save returns an error for every client write and for PING. `misconf` is that error, or
+    the permission error if PING is not permitted. `misconf` is empty if writes work.
     """
 
     name: str  # its name in the topology
@@ -142,9 +147,10 @@ class View:
     shard_keys: int = 0
     reassigned_keys: int = 0
     compare_error: str = ""  # why a replica's keys could not be compared with its primary's
-    copy_of: str = ""  # for a lone node that has all or most of another node's keys, that node's name
+    copy_of: str = ""  # if this lone node has all or most of another node's keys, the name of the other node
     misconf: str = ""
-    difference: KeyDifference | None = None  # a key-by-key comparison, made only on a command's first look
+    # A key-by-key comparison with its sync source. It is made only when a command first queries the nodes.
+    difference: KeyDifference | None = None
     last_heard: Mapping[str, float] = field(default_factory=dict)  # see `parsing.last_pong_times`
 
     @property
@@ -185,9 +191,9 @@ class View:
 
     @property
     def writable(self) -> bool:
-        """False if it is known to be unable to save, and is a slot owner or a replica.
+        """False for a slot owner or a replica that is known to be unable to save; otherwise True.
 
-        Such a slot owner rejects writes. Such a replica exits on the next write since Redis 7.0
+        Such a slot owner rejects writes. Since Redis 7.0, such a replica exits on the next write
         (processCommand). Older replicas still answer PING, so they count as writable.
         """
         if self.me.is_replica:
@@ -200,7 +206,8 @@ class View:
     def replica_quorum(self) -> tuple[int, int]:
         """How many replicas are keeping up with it, and how many a write requires (min-replicas-to-write).
 
-        INFO has the first number only if writes require replicas. If CONFIG is refused, assume they need one.
+        INFO has the first number only if writes require replicas. If CONFIG is refused, the required number
+        is assumed to be 1.
         """
         good = self.info.get("min_slaves_good_slaves")
         if good is None or not self.me.slots:
@@ -236,12 +243,12 @@ class View:
 
     @property
     def hides_info(self) -> bool:
-        """Whether it rejected INFO, whose reply always has a version and a run_id."""
+        """Whether it rejected INFO. A successful reply always has a version and a run_id."""
         return "redis_version" not in self.info and not self.run_id
 
     @property
     def kind(self) -> Literal["redis", "valkey"]:
-        """Which server it is; Valkey also reports a redis_version, for clients."""
+        """Which server it is. Valkey also reports a redis_version for clients, so that field is no guide."""
         return "valkey" if "valkey_version" in self.info else "redis"
 
     @property
@@ -279,7 +286,8 @@ class View:
     def deletes_unowned_keys(self) -> bool:
         """Whether it may delete keys in slots that it does not own.
 
-        It does so at its next start (verifyClusterConfigWithData). Valkey 9.1 also does so when promoted.
+        Such a server deletes the keys at its next start (verifyClusterConfigWithData). Valkey 9.1 also
+        deletes them when it is promoted.
         """
         return self.hides_info or self.version[:2] >= _DELETES_KEYS_SINCE[self.kind]
 
@@ -287,8 +295,9 @@ class View:
     def in_atomic_move(self) -> bool | None:
         """Whether an atomic move is under way; None for servers without atomic moves.
 
-        On Valkey, only the source shows a move, by the memory that the move uses from its snapshot onward. On
-        Redis, a failed move still counts on its target, which retries it, but not on its source.
+        On Valkey, only the source shows a move. The sign is the memory that the move uses, from the time of
+        its snapshot onward. On Redis, a failed move still shows as active on its target, because the target
+        retries it. The source does not show a failed move.
         """
         activity = self.cluster.get("cluster_slot_migration_active_tasks")  # Redis
         if activity is None:
@@ -299,8 +308,9 @@ class View:
     def just_restarted(self) -> bool:
         """Whether it has just restarted, and remembers other nodes from before.
 
-        It reports a link as connected as soon as it dials (cluster_legacy.c, clusterNodeCron), and takes 1.5
-        times its cluster-node-timeout to notice that nothing answers.
+        The link states of such a node are unreliable. It reports a link as connected as soon as it dials
+        (cluster_legacy.c, clusterNodeCron), and takes 1.5 times its cluster-node-timeout to notice that
+        nothing answers.
         """
         remembers_others = len(self.peers) > 1
         if not remembers_others:
@@ -316,9 +326,10 @@ class View:
         return -1 if uptime is None else to_int(uptime)
 
     def shows_client_address(self, ip: str) -> bool:
-        """Whether its own CLUSTER NODES line shows its address for clients when it is queried at `ip`.
+        """Whether the node's own CLUSTER NODES line shows a separate address for clients.
 
-        Only Valkey 8.0 and later has such addresses, one for each family (clusterNodeIp).
+        Only Valkey 8.0 and later has such addresses, one for IPv4 and one for IPv6 (clusterNodeIp). `ip` is
+        the address at which the node is queried, and decides which of the two applies.
         """
         family = "ipv6" if ":" in ip else "ipv4"
         return bool(self.config.get(f"cluster-announce-client-{family}"))
@@ -331,7 +342,7 @@ class View:
 class Views(dict[str, View]):
     """The views of several nodes by name, and what they show together.
 
-    They are never modified, because derived values are cached. A later look creates new views.
+    Never modify an instance, because derived values are cached. Querying the nodes again creates a new one.
     """
 
     @cached_property
@@ -346,7 +357,7 @@ class Views(dict[str, View]):
 
     @cached_property
     def fresh(self) -> bool:
-        """Whether no node knows another one or has slots or keys, so there is nothing to keep."""
+        """Whether every node knows only itself and has no slots or keys, so there is nothing to keep."""
         for view in self.values():
             is_alone = len(view.peers) == 1  # it lists only itself
             if not is_alone:
@@ -369,7 +380,10 @@ class Views(dict[str, View]):
 
     @cached_property
     def outside_lines(self) -> Mapping[str, Mapping[str, Peer]]:
-        """The lines about nodes without a view, except handshakes, by node ID and then by lister name."""
+        """The lines about the nodes that have no view here, by node ID and then by lister name.
+
+        Handshakes are left out.
+        """
         lines: defaultdict[str, dict[str, Peer]] = defaultdict(dict)
         for name, view in self.items():
             for peer in view.peers:
@@ -408,7 +422,7 @@ class Views(dict[str, View]):
         return {primary.name, *replicas}
 
     def with_views(self, newer: Mapping[str, View]) -> Views:
-        """Return these views, with the `newer` ones replacing them or added."""
+        """Return a copy of these views, updated with the `newer` views."""
         return Views({**self, **newer})
 
     def only(self, names: Container[str]) -> Views:
@@ -431,6 +445,7 @@ def group_pairs(pairs: Iterable[tuple[Key, Item]]) -> dict[Key, list[Item]]:
 
 def to_int(text: str) -> int:
     """Return `text` as a number, or 0 if it is not a non-negative integer."""
-    # `isdigit` alone also accepts digits such as "²". No counter of a server has 20 digits.
+    # `isdigit` alone also accepts digits such as "²". The length is limited because no server counter reaches
+    # 20 digits.
     is_number = text.isascii() and text.isdigit() and len(text) < 20
     return int(text) if is_number else 0

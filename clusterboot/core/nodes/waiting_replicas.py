@@ -14,7 +14,7 @@ from clusterboot.core.nodes.views import View, Views, to_int
 
 DISKLESS_SYNC = "repl-diskless-sync"
 SYNC_MAX_REPLICAS = f"{DISKLESS_SYNC}-max-replicas"
-# A sync delay longer than this many seconds counts as a deliberate hold.
+# A sync delay of more than this many seconds is a "hold": it was set on purpose to keep full syncs waiting.
 HOLD_MIN_SECONDS = 600
 
 
@@ -25,7 +25,7 @@ def has_hold_delay(view: View) -> bool:
 
 def has_syncs_on_hold(view: View) -> bool:
     """Whether a node's full syncs are effectively on hold."""
-    # Any other value ends the delay as soon as that many replicas are waiting.
+    # SYNC_MAX_REPLICAS must be 0. Any other value ends the delay as soon as that many replicas are waiting.
     waits_full_delay = view.config.get(SYNC_MAX_REPLICAS, "0") == "0"
     return has_hold_delay(view) and view.config.get(DISKLESS_SYNC) == "yes" and waits_full_delay
 
@@ -50,7 +50,10 @@ def waiting_replicas(views: Views) -> Mapping[str, list[View]]:
 
 
 def _sync_source_name(replica: View, views: Views) -> str | None:
-    """Return the name of a replica's primary, or else of the server at the address that it dials."""
+    """Return the name of a replica's primary.
+
+    If the primary has no view, return the name of the server at the address that the replica dials.
+    """
     primary = views.name_by_id.get(replica.me.primary_id or "")
     if primary:
         return primary
@@ -60,21 +63,25 @@ def _sync_source_name(replica: View, views: Views) -> str | None:
 def kept_running(primary: View, replica: View) -> bool:
     """Return whether a primary has kept its data since its replica lost contact with it."""
     link_down = link_down_seconds(replica)
-    # These times are whole seconds, so a difference of one proves nothing.
+    # These times are whole seconds, so the primary must have been up for more than one second longer.
     if link_down is None:  # the replica has restarted, so its replication ID may be new
         return primary.uptime > replica.uptime + 1
     return history.shares_history(replica, primary) and primary.uptime > link_down + 1
 
 
 def is_superseded(replica: View, primary: View) -> bool:
-    """Whether a node has restarted as the replica of a primary that took over while it was running.
+    """Whether a node has restarted as a replica, and its primary took over in a failover and kept running.
 
-    Keys that only the replica has were deleted since, or were never replicated. Dropping them is part of
-    every failover. The exception is a restarted primary that kept serving until the operator put full syncs
-    on hold and promoted its replica: the hold protects the writes that it took.
+    Keys that only the replica has were deleted after the failover, or were never replicated. Dropping them is
+    part of every failover.
+
+    There is one exception. A restarted primary may have kept serving until the operator put full syncs on
+    hold and promoted its replica. The restarted node is then not superseded, because the hold protects the
+    writes that it accepted.
     """
     never_connected = link_down_seconds(replica) is None
-    # The uptimes are whole seconds, and a rolling restart can do both nodes within one.
+    # Allow one second, because uptimes are whole seconds and a rolling restart can restart both nodes within
+    # one second.
     restarted_later = never_connected and primary.uptime >= replica.uptime - 1
     has_extra_keys = bool(replica.shard_keys or replica.reassigned_keys)
     follows_primary = replica.me.primary_id == primary.id
@@ -94,7 +101,8 @@ def is_unchanged_since_load(view: View) -> bool:
     """
     clock = to_int(view.info.get("server_time_usec", "")) // 10**6
     started = clock - view.uptime
-    # Until the first save, this field has the time of the start. Allow two seconds for rounding.
+    # Until the first save, rdb_last_save_time is the time at which the server started. Allow two seconds for
+    # rounding.
     never_saved = to_int(view.info.get("rdb_last_save_time", "")) <= started + 2
     no_writes = view.info.get("rdb_changes_since_last_save") == "0"
     return never_saved and no_writes and not history.was_promoted(view)
@@ -107,7 +115,8 @@ def is_contained_in(replica: View, source: View) -> bool:
     """
     if bytes_ahead(replica, source) <= 0:
         return True
-    # Where each node switched from its second replication ID to its current ID; 0 if it has no second ID.
+    # The offset at which each node switched from its second replication ID to its current ID. The offset is 0
+    # if the node has no second ID.
     replica_offset = to_int(replica.info.get("second_repl_offset", ""))
     source_offset = to_int(source.info.get("second_repl_offset", ""))
     same_origin = replica.info.get("master_replid2") == source.info.get("master_replid2")
@@ -120,8 +129,9 @@ def is_contained_in(replica: View, source: View) -> bool:
 def may_be_newer(replica: View, source: View) -> bool:
     """Whether a replica may have writes that its source lacks, so that their keys have to be compared.
 
-    Unless full syncs are on hold, two cases are routine: the source restarted from an AOF, or only the
-    replica restarted. In those cases, the key count in `shard_keys` is enough to detect a loss.
+    Two cases are routine: the source restarted from an AOF, or only the replica restarted. In those cases,
+    the key count in `shard_keys` is enough to detect a loss, so no comparison is needed. If full syncs are on
+    hold, these cases are compared too.
     """
     if is_contained_in(replica, source) or is_superseded(replica, source):
         return False
@@ -135,7 +145,7 @@ def may_be_newer(replica: View, source: View) -> bool:
 
 
 def is_newer_than(replica: View, primary: View) -> bool:
-    """Whether a replica is newer than its primary, which has had no writes since it loaded its RDB file."""
+    """Whether a replica is newer than its primary, and the primary is unchanged since it loaded its RDB."""
     ahead = bytes_ahead(replica, primary)
     common_history = ahead < inf
     if common_history:
@@ -151,7 +161,8 @@ def is_newer_than(replica: View, primary: View) -> bool:
 def is_sync_lossless(replica: View, source: View) -> bool:
     """Whether a comparison has shown that a full sync undoes none of a replica's writes.
 
-    If the replica is known to be newer, keys that only `source` has are deletions that the sync would undo.
+    If the replica is known to be newer, a key that only `source` has was deleted on the replica. The sync
+    would undo that deletion.
     """
     difference = replica.difference
     if difference is None or not difference.harmless:

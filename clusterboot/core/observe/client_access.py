@@ -22,13 +22,16 @@ from clusterboot.wire.tls import certificates_in_file, read_certificate, unverif
 
 # Long enough for TCP to resend a lost SYN once.
 _PROBE_SECONDS = 1.5
-# The probes must fit into the open files that `wire/open_files` reserves.
+# Max concurrent probes. Their sockets must fit within the open files that `wire/open_files` reserves.
 _MAX_PROBES = 64
 Chains = Mapping[str, Sequence[Certificate]]
 
 
 async def access_warnings(fleet: Asker, topology: Topology, views: Views, until: float) -> list[Problem]:
-    """Return the warnings about addresses and certificates, by `until` (loop time). Never raises."""
+    """Return the warnings about addresses and certificates. Never raises.
+
+    The checks end at `until`, a time on the event loop's clock.
+    """
     tls = topology.tls
     try:
         async with asyncio.timeout_at(until):
@@ -48,7 +51,8 @@ async def access_warnings(fleet: Asker, topology: Topology, views: Views, until:
 async def _address_warnings(fleet: Asker, topology: Topology, views: Views, chains: Chains) -> list[Problem]:
     redirects = addresses.find_redirects(topology, views)
     if any(redirect.is_suspect for redirect in redirects):
-        # The views may be from a moment when new nodes did not know their own address yet.
+        # Query the nodes again before warning. When the views were taken, new nodes may not have known their
+        # own address yet.
         again = await look_at(fleet, views)
         redirects = addresses.find_redirects(topology, again.views)
     tls_warnings: list[Problem] = []
@@ -71,7 +75,10 @@ async def _address_warnings(fleet: Asker, topology: Topology, views: Views, chai
 
 
 async def _reachable(endpoints: Sequence[Endpoint]) -> set[Endpoint]:
-    """Return the endpoints that accept a connection. They come from nodes, so nothing is sent to them."""
+    """Return the endpoints that accept a connection.
+
+    Nothing is sent over these connections, because the endpoints come from the nodes' replies.
+    """
     gate = asyncio.Semaphore(_MAX_PROBES)
 
     async def is_open(endpoint: Endpoint) -> bool:
@@ -86,20 +93,21 @@ async def _reachable(endpoints: Sequence[Endpoint]) -> set[Endpoint]:
 
 
 async def _session_chains(fleet: Asker, views: Views) -> Chains:
-    """Return the certificates of clusterboot's own connections, which costs no further handshake."""
+    """Return the nodes' certificates from clusterboot's existing connections, which saves a handshake."""
     chains = {name: fleet.certificates(name) for name in views}
     has_expiry_warning = any(expiry_warnings(chains, time.time()))
     if not has_expiry_warning:
         return chains
-    # A connection keeps its certificate when the node loads a new one, and --watch keeps its connections.
+    # Confirm the warning over new connections, because a node may have loaded a new certificate. An existing
+    # connection keeps the old certificate, and --watch keeps its connections open.
     with fleet.separate_connections() as fresh:
-        # Any command opens the connection. A node that does not answer keeps its earlier certificates.
+        # Any command opens a connection. For a node that does not answer, keep the earlier certificates.
         answered, _away = await ask_all(views, lambda name: fresh.ask(name, CLUSTER_INFO))
         return chains | {name: fresh.certificates(name) for name in answered}
 
 
 async def _tls_port_chains(views: Views) -> Chains:
-    """Return the certificates of nodes that use TLS with other clients or each other, but not with us."""
+    """Return the certificates of the nodes that have a TLS port, when clusterboot does not use TLS."""
     ports = {name: to_int(view.config.get("tls-port", "")) for name, view in views.items()}
     names = [name for name, port in ports.items() if 0 < port <= MAX_PORT]
     if not names:
