@@ -75,7 +75,7 @@ async def reset(
             with deadline.extended(2 * AWAY_CHECK_SECONDS):  # time to name the nodes that did not answer
                 look = await look_at(fleet, names, until=deadline.end + AWAY_CHECK_SECONDS)
                 other_run = await find_other_run(fleet, look.views)
-            if other_run is None:  # if another run is active, it is still using the lowered settings
+            if other_run is None:  # an active run would still be using the lowered settings
                 boost.adopt_lowered(look.views)
             views = look.all_views
             await _check_reset(topology, fleet, views, other_run, flush=flush)
@@ -108,18 +108,19 @@ def _count_keys(views: Views) -> int:
 async def _check_reset(
     topology: Topology, fleet: Asker, views: Views, other_run: Problem | None, *, flush: bool
 ) -> None:
-    """Raise all problems that block a reset; `other_run` is the refusal for another active run, if any."""
+    """Raise all problems that block a reset. `other_run` is a refusal if another run is active, else None."""
     refusals = preflight.node_refusals(topology, views)
     problems = [
         problem.with_hint(_RETIRE_HINT) for problem in refusals if problem.kind is Kind.UNLISTED_MEMBER
     ]
     if other_run:
         problems.append(other_run)
-    # A clone would keep the data that clients wrote to it, and keep looking for its former peers.
+    # A clone blocks the reset. It would keep the data that clients wrote to it, and keep looking for its
+    # former peers.
     problems += await find_clones(fleet, topology, views)
     if not flush:
-        # Suggest resetting the empty nodes only if there is no other problem. For example, nodes with peers
-        # outside the topology may be part of a live cluster.
+        # Suggest resetting the empty nodes only if there is no other problem. For example, an empty node that
+        # has peers outside the topology may be part of a live cluster.
         safe_to_reset = [] if problems else _nodes_of_empty_groups(views)
         for name, view in views.items():
             if view.key_count:
@@ -134,7 +135,7 @@ async def _check_reset(
 
 
 def _nodes_of_empty_groups(views: Views) -> list[str]:
-    """Return the members of each group of nodes that know each other and have no keys at all."""
+    """Return the nodes whose whole group has no keys. A group consists of nodes that know each other."""
     nodes = []
     for group in connected_groups(views, connected=False):
         if not any(views[name].key_count for name in group):
@@ -172,9 +173,10 @@ async def _reset_until_fresh(
 
 
 async def _send_resets(fleet: Asker, views: Iterable[View], flushes: Mapping[str, Sequence[Command]]) -> None:
-    """Reset the nodes concurrently. After trying all of them, raises NodeFailed with any failures.
+    """Reset the nodes concurrently. Tries every node, and then raises NodeFailed if any reset has failed.
 
-    Each node's `flushes` follow its reset in the same packet. The user may not be allowed to run them.
+    A node's commands in `flushes` follow its reset in the same packet. Their replies are ignored, because
+    clusterboot's user may lack the permission to run them.
     """
 
     async def reset_node(view: View) -> list[Problem]:
@@ -195,7 +197,7 @@ async def _send_resets(fleet: Asker, views: Iterable[View], flushes: Mapping[str
 
 
 def _flush_commands(disk: Persistence) -> list[Command]:
-    """Return the commands that delete a node's functions and empty its files, which a reset does not."""
+    """Return the commands that delete a node's functions and empty its files. A reset does neither."""
     if disk.view.key_count:
         return [FLUSH_FUNCTIONS, ("FLUSHALL",), (SAVE,)]
     after_reset = [(command,) for command in disk.commands_after_reset]
@@ -207,7 +209,7 @@ async def _ensure_flushed(fleet: Asker, disk: Persistence) -> Iterable[Problem]:
     if not disk.view.key_count and disk.was_flushed:
         reason = "it was empty already, so its dump.rdb was kept as a possible last copy"
         return [outdated_disk_warning(disk, reason, fleet.tls)]
-    # A node with keys got a FLUSHALL, which saves if there are save points.
+    # A node with keys has received a FLUSHALL. FLUSHALL also saves, if the node has save points.
     saved_by_flush = disk.view.key_count > 0 and bool(disk.config.get("save"))
     commands = () if disk.has_aof or saved_by_flush else disk.commands_after_reset
     return await persist(fleet, disk, commands)

@@ -1,4 +1,4 @@
-"""The results that commands return; `data/results` has those of the commands that copy keys. Pure.
+"""The results that commands return. The commands that copy keys have their results in `data/results`. Pure.
 
 Results are frozen data, and only `clusterboot.render` turns them into text or JSON. Other subpackages are
 imported only for type checking, so that commands that do not contact a cluster start quickly.
@@ -29,8 +29,8 @@ class NodeRow(NamedTuple):
     if INFO does not report them, and `maxmemory` is also None if there is no limit.
 
     `state` is "ok", "fail", or "away" if the node did not answer. `unseen` names the nodes that this node
-    does not see, and `unseen_by` the nodes that do not see it. Only `status` fills in `ops_per_second` and
-    `response_seconds`, the response time in seconds.
+    does not see. `unseen_by` names the nodes that do not see this node. Only `status` fills in
+    `ops_per_second` and `response_seconds` (the response time).
     """
 
     name: str
@@ -75,10 +75,11 @@ class MoveReport(NamedTuple):
 
 
 class PlannedMove(NamedTuple):
-    """A planned move of slots, with the key count for each non-empty slot on the source, and the method.
+    """A planned move of slots, and the `method` that will move them.
 
-    `why_copied` says why the slots cannot move atomically, and is empty if they can. `size` is the slots'
-    approximate size in bytes, if it was measured. For `key_bytes`, see `CopyPace`.
+    `keys_by_slot` has the key count of each non-empty slot on the source. `why_copied` says why the slots
+    cannot move atomically, and is empty if they can. `size` is the slots' approximate size in bytes, if it
+    was measured. `key_bytes` has the average size of a key by slot (see `CopyPace`).
     """
 
     step: MoveSlots
@@ -97,9 +98,10 @@ class PlannedMove(NamedTuple):
 class Forecast(NamedTuple):
     """The members of a cluster `before` and `after` a run. The members in `down` have failed.
 
-    `steps` are those that change the roles and slots of members. Without `slots_known`, the slots in `after`
-    are only an estimate. `more_steps` means that the run's first plan does not lead all the way to `after`.
-    A run stops after its takeovers if there are `unlisted` members, which the topology omits.
+    `steps` are the steps that change the roles and slots of members. If `slots_known` is false, the slots in
+    `after` are only an estimate. `more_steps` means that the run's first plan does not lead all the way to
+    `after`. `unlisted` names the members that the topology omits. If there are any, the run stops after its
+    takeovers.
     """
 
     before: Places
@@ -119,9 +121,9 @@ class Forecast(NamedTuple):
 
 
 class StopReport(NamedTuple):
-    """The servers of retired nodes: those that the stop command has `stopped`, and those still `running`.
+    """The servers of retired nodes. The stop command has `stopped` some, and others are still `running`.
 
-    `due` has the command line for each server that the command has yet to stop.
+    `due` has the stop command's line for each server that has yet to be stopped.
     """
 
     stopped: tuple[str, ...] = ()
@@ -132,12 +134,14 @@ class StopReport(NamedTuple):
 class UpResult(NamedTuple):
     """What `up` did, and the state of the cluster.
 
-    `plan` is what was missing at the start, `steps` is what was done, and `started` counts the local servers
-    that were started. `moved` and `retired` (node names) are the work of `--rebalance`. For a dry run,
-    `planned_moves` is what would move, and `open_slots` counts the open slots that would be finished first.
-    `balanced` is set if the slots' contents were measured, and `repaired` if the run finished open slots or
-    reverted settings. A dry run has a `forecast`, or, for a mesh, the number of nodes already `joined`.
-    `given_up` repeats the `warnings` about redundancy that the run gives up.
+    `plan` is what was missing at the start, and `steps` is what was done. `started` counts the local servers
+    that were started. `moved` and `retired` (node names) are the work of `--rebalance`. `balanced` is set if
+    the slots' contents were measured. `repaired` is true if the run finished open slots or reverted settings.
+    `given_up` repeats the `warnings` that say which redundancy the run gives up.
+
+    In a dry run, `planned_moves` is what would move, and `open_slots` counts the open slots that would be
+    finished first. A dry run also has a `forecast`, unless it is only for a mesh. In that case, `joined`
+    counts the nodes that are already members.
     """
 
     topology: Topology
@@ -177,7 +181,7 @@ class UpResult(NamedTuple):
     def had_work(self) -> bool:
         """Whether there was anything to do at the start, including settings that another run left lowered.
 
-        This is also true if a dry run cannot tell whether slots would move, because their load is unknown.
+        This is also true if a dry run does not know the load, and so cannot tell whether slots would move.
         """
         kinds_with_work = (Kind.SETTINGS_LOWERED, Kind.LOAD_UNKNOWN)
         warns_of_work = any(warning.kind in kinds_with_work for warning in self.warnings)
@@ -216,8 +220,9 @@ class StatusResult(NamedTuple):
 class StandaloneResult(NamedTuple):
     """A report on a server that is not a cluster node.
 
-    The hint of the first of the `reasons` lists the steps to convert the server, one per line. The other
-    reasons say why it would not start as a cluster node. `warnings` say what will stop working in a cluster.
+    The first of the `reasons` has a hint that lists the steps to convert the server, one per line. The other
+    reasons say why the server would not start as a cluster node. `warnings` say what will stop working in a
+    cluster.
     """
 
     topology: Topology
@@ -250,7 +255,8 @@ class RollResult(NamedTuple):
     """What `roll` did (or would do, with `dry_run`), and the state of the nodes afterward.
 
     `left` lists the skipped nodes. They already had the new version, had started after --since, or were not
-    selected with --node. `changes` pairs a node with each user or setting that its restart changed.
+    selected with --node. `changes` has a pair for each user or setting that a restart changed: the node's
+    name, and the change.
     """
 
     topology: Topology
@@ -271,7 +277,7 @@ class Answer(NamedTuple):
 
 
 class CallResult(NamedTuple):
-    """The distinct replies to a command, and the errors of the nodes that gave none.
+    """The distinct replies to a command, and the errors of the nodes that gave no reply.
 
     `changed` is true if the command may have changed a node.
     """
@@ -284,8 +290,8 @@ class CallResult(NamedTuple):
 class DownResult(NamedTuple):
     """What `down` did, by node name.
 
-    `stopped` lists the spawned servers that it stopped, and `gone` those that had already exited. `reset`
-    lists the live nodes that are fresh again, and `left` the nodes that it did not touch.
+    `stopped` lists the spawned servers that `down` stopped. `gone` lists those that had already exited.
+    `reset` lists the live nodes that are fresh again. `left` lists the nodes that `down` did not touch.
     `kept` is true if the spawned servers' keys stay on disk.
     """
 
@@ -297,9 +303,10 @@ class DownResult(NamedTuple):
 
 
 class FaultResult(NamedTuple):
-    """A fault that was applied. `node` and `address` belong to the node that it was about, if there is one.
+    """A fault that was applied. `node` and `address` identify the node concerned, if there is one.
 
-    That is the given node, or the key's primary afterward, or the target of a half move.
+    Depending on the fault, that is the node that the user named, the primary that has the key afterward, or
+    the target of `half-move`.
     """
 
     verb: str
@@ -343,4 +350,7 @@ class LsResult(NamedTuple):
 SaveValue = Callable[[Mapping[str, object]], str]
 """Writes a value to a file and returns the path. Raises ClusterbootError on failure."""
 RecordAddedKeys = Callable[[str, Sequence[Mapping[str, object]]], str | None]
-"""Appends keys to the list for a node's ID, and returns its path if it exists. Raises like `SaveValue`."""
+"""Appends keys to a node's list of added keys, given the node's ID.
+
+Returns the path of the list, or None if there is no list. Raises ClusterbootError on failure.
+"""

@@ -5,7 +5,7 @@ every step). Joining N groups of nodes takes N − 1 MEETs, because gossip sprea
 the receiver of a MEET accepts its sender.
 
 `control/act` has the command for each kind of step except MoveSlots, which needs many commands.
-`render/words` has the display names. Type checks or a test fail if a kind is missing from either.
+`render/words` has the display names. If either module lacks a kind of step, a type check or a test fails.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ class AddSlots(NamedTuple):
 
 
 class DropSlots(NamedTuple):
-    """Remove `slots` from `node`, a node that no other node knows. `peer` keeps its copy of their keys."""
+    """Remove `slots` from `node`, which no other node knows. `peer` keeps its own copy of the slots' keys."""
 
     node: str
     peer: str
@@ -122,11 +122,13 @@ class BumpEpoch(NamedTuple):
 
 
 class TakeOver(NamedTuple):
-    """Promote the replica `node` in place of the lost primary `peer` (its name or, failing that, address).
+    """Promote the replica `node` in place of the lost primary `peer`.
 
-    If `votes` is set, the other primaries elect the replica. Otherwise they do not form a majority, and it
-    promotes itself. `keys` counts the replica's keys in the slots of `peer`. `silence` is the number of
-    seconds since it last heard from `peer`, or None if it has not heard from `peer` since it started.
+    `peer` is the primary's name, or its address if it has no name. If `votes` is set, the other primaries
+    elect the replica. Otherwise they do not form a majority, and the replica promotes itself.
+
+    `keys` counts the replica's keys in the slots of `peer`. `silence` is the number of seconds since the
+    replica last heard from `peer`. It is None if the replica has not heard from `peer` since its own start.
     """
 
     node: str
@@ -147,7 +149,7 @@ class MoveSlots(NamedTuple):
 
 
 class Forget(NamedTuple):
-    """Make `node` forget the member with the ID `id`. `peer` is that member's name or, failing that, ID."""
+    """Make `node` forget the member with the ID `id`. `peer` is the member's name, or else its ID."""
 
     node: str
     peer: str
@@ -164,7 +166,7 @@ class Reset(NamedTuple):
 
 
 class Restart(NamedTuple):
-    """Restart `node`, a replica or a primary without slots. Only `roll` does this, so it is not a `Step`.
+    """Restart `node`, a replica or a primary without slots. This is not a `Step`: only `roll` restarts nodes.
 
     If `emptied` is set, the node is a primary whose slots must first be moved away.
     """
@@ -184,10 +186,12 @@ Step = CommandStep | MoveSlots
 def connected_groups(views: Views, *, connected: bool = True) -> list[list[str]]:
     """Return the groups of nodes that know each other. Groups and their members follow the order of `views`.
 
-    Two nodes are in the same group only if each lists the other's ID, because packets from unknown nodes are
-    ignored (cluster_legacy.c, clusterProcessPacket). Handshakes have random IDs, so they never count. With
-    `connected`, a link in at least one direction is also required, because nodes that all restarted at new
-    addresses need a MEET.
+    Two nodes are in the same group only if each lists the other's ID, because a node ignores packets from
+    unknown nodes (cluster_legacy.c, clusterProcessPacket). A node in handshake is listed under a random ID,
+    so a handshake never joins two groups.
+
+    If `connected` is true, at least one of the two nodes must also have a link to the other. Nodes that have
+    all restarted at new addresses still list each other, but they need a MEET.
     """
     bit_by_id = {view.id: 1 << index for index, view in enumerate(views.values())}
     listed = []
@@ -203,7 +207,7 @@ def connected_groups(views: Views, *, connected: bool = True) -> list[list[str]]
         linked.append(listed_mask & ~broken_mask)
     names = list(views)
     if not connected:
-        linked = listed  # count every line as a link
+        linked = listed  # treat every listed node as linked
     groups = mutual_groups(listed, linked)
     return [list(names_in(group, names)) for group in groups]
 
@@ -211,7 +215,7 @@ def connected_groups(views: Views, *, connected: bool = True) -> list[list[str]]
 def mutual_groups(listed: Sequence[int], linked: Sequence[int]) -> list[int]:
     """Return the groups of nodes that list each other, as bit masks ordered by their lowest member.
 
-    `listed[i]` is the mask of the nodes that node i lists, and `linked[i]` of those that it has a link to.
+    `listed[i]` is the mask of the nodes that node i lists. `linked[i]` is the mask of those it has a link to.
     Two nodes belong together if each lists the other and at least one of them has a link to the other.
     """
     unseen = (1 << len(listed)) - 1  # every node's bit
@@ -290,7 +294,7 @@ def _slot_steps(target: Placement, views: Views | None) -> Iterator[AddSlots]:
         missing = place.slots
         if views:
             if views[name].me.is_replica:
-                continue  # a replica that should become a primary gets its slots through a failover
+                continue  # if this replica should become a primary, a failover will give it the slots
             missing -= views[name].me.slots
         if missing:
             yield AddSlots(name, missing)
@@ -307,8 +311,8 @@ def _needs_replicate(replica: View, planned_primary: View) -> bool:
     if not current_id:
         return True
     is_attached = current_id == planned_primary.id
-    # If both have the same primary, that one is lost, and its replicas switch on their own once the planned
-    # primary takes over.
+    # The replica and its planned primary may both replicate the same node. That node is then a lost primary.
+    # Once the planned primary takes over, the replica follows it without a REPLICATE.
     will_follow = current_id == planned_primary.me.primary_id
     if is_attached or will_follow:
         return dials_old_address(replica, planned_primary)
@@ -343,9 +347,10 @@ def _epoch_steps(target: Placement, views: Views | None) -> Iterable[SetEpoch]:
     """Return a distinct epoch for each node of a cluster with slots, with replicas below all primaries.
 
     Replicas need distinct epochs too. Every node is a primary until its REPLICATE, and when two primaries
-    have equal epochs, one of them jumps past all other nodes. If that node then becomes a replica, Valkey 8.1
-    and later ignore its messages while its primary's epoch is lower than its own former epoch. Some nodes
-    then list it as a primary forever (measured in one of six runs with 150 nodes).
+    have equal epochs, one of them raises its epoch above all others. If that node then becomes a replica, its
+    former epoch may be higher than its primary's epoch. As long as that is so, Valkey 8.1 and later ignore
+    the replica's messages. Some nodes then list the replica as a primary forever (measured in one of six runs
+    with 150 nodes).
 
     SET-CONFIG-EPOCH works only on a node that has epoch 0 and knows no other node. A node without slots that
     joins a live cluster keeps epoch 0, because it must never outrank the existing nodes.
@@ -353,7 +358,7 @@ def _epoch_steps(target: Placement, views: Views | None) -> Iterable[SetEpoch]:
     views = views or Views()
     is_serving = any(view.state_ok and view.me.slots for view in views.values())
     used_epochs = {view.me.epoch for view in views.values()}
-    chosen = _outranking_epochs(views)
+    epoch_by_name = _outranking_epochs(views)
     epoch = 0
     replicas = [name for name, place in target.places.items() if place.role != "primary"]
     primaries = [name for name, place in target.places.items() if place.role == "primary"]
@@ -371,15 +376,15 @@ def _epoch_steps(target: Placement, views: Views | None) -> Iterable[SetEpoch]:
                 continue
         while epoch in used_epochs:
             epoch += 1
-        chosen[name] = epoch
-    return (SetEpoch(name, chosen[name]) for name in target.places if name in chosen)
+        epoch_by_name[name] = epoch
+    return (SetEpoch(name, epoch_by_name[name]) for name in target.places if name in epoch_by_name)
 
 
 def _outranking_epochs(views: Views) -> dict[str, int]:
     """Return epochs above all existing ones for nodes that have keys, know no peers and have no epoch yet.
 
     Other nodes may still list a different owner for such a node's slots, for example a lost node. If that
-    owner had the higher epoch, the node would lose its slots and keys when it joined.
+    owner had the higher epoch, the joining node would lose its slots and keys.
     """
     owners = [name for name, view in views.items() if view.me.slots]
     if len(owners) < 2:
@@ -389,8 +394,8 @@ def _outranking_epochs(views: Views) -> dict[str, int]:
     if not alone_with_keys:
         return {}
     highest = max(peer.epoch for peer in views.lines)
-    epochs = {}
+    epoch_by_name = {}
     for epoch, name in enumerate(alone_with_keys, start=highest + 1):
         if views[name].me.epoch == 0:
-            epochs[name] = epoch
-    return epochs
+            epoch_by_name[name] = epoch
+    return epoch_by_name

@@ -1,8 +1,8 @@
 """Advice on bringing back nodes that do not answer, without losing a key. Pure.
 
 There is no way to tell whether a stopped server's disk has older or newer data than the running nodes. So the
-advice starts a server only while all full syncs are on hold (see `held_syncs`). The exceptions are in
-`ordinary_outages`, such as a replica whose primary has kept running, or a former primary after an ordinary
+advice starts a server only while all full syncs are on hold (see `held_syncs`). `ordinary_outages` has the
+exceptions. One is a replica whose primary has kept running. Another is a former primary after an ordinary
 failover (`nodes/failovers`).
 
 After any other failover, the former primary starts last, and only once its data directory has been copied.
@@ -36,7 +36,8 @@ from clusterboot.core.safety.ordinary_outages import (
 )
 from clusterboot.errors import Problem, Remedy, Urgency, join_steps
 
-# After a downgrade, Valkey's log also suggests --fix for the newer version's AOF. That would truncate it.
+# The step forbids --fix after a downgrade. Valkey's log suggests --fix even for an AOF that a newer version
+# wrote, but --fix would truncate that AOF.
 READ_LOG_STEP = (
     "if a server exits right after it starts, check its log. The server may have been downgraded, or may "
     "lack a module. For a 'corrupted cluster config file', delete nodes.conf and nothing else. Never repair "
@@ -77,7 +78,7 @@ def with_start_advice(
     problems: dict[str, Problem] = {}
     for name, remedy in remedies.items():
         problem = _with_remedy(by_name[name], remedy, views)
-        if ordinary:  # the advice releases any hold
+        if ordinary:  # ordinary advice releases any hold, so hide the separate warning about the hold
             problem = problem._replace(hides=problem.hides | {"copies-held"})
         problems[name] = problem
     unadvised = {name: problem for name, problem in away.items() if name not in problems}
@@ -92,7 +93,7 @@ def _recovery_remedies(stopped: Sequence[AwayNode], views: Views, *, has_retire:
         copy_reason = last_copy_reason([node.id for node in former], views)
     first = _first_to_come_back(stopped, former=former)
     remedy = _next_remedy(first, stopped=stopped, views=views)
-    if remedy is None:  # these are former primaries that need nothing else done first
+    if remedy is None:  # `first` has only former primaries, and no other step has to precede theirs
         remedy = _former_primary_remedy(first, copy_reason, views, has_retire=has_retire)
     remedies = {node.name: remedy for node in first}
     later = [node for node in stopped if node not in first]
@@ -134,13 +135,15 @@ def _with_remedy(node: AwayNode, remedy: Remedy, views: Views) -> Problem:
     if consequence := _consequence(node, views):
         without_period = problem.message.removesuffix(".")
         problem = problem._replace(message=f"{without_period}{consequence}.")
-    if not node.lines:  # an unlisted member may be this node, at another address
+    # If no node lists this node, an unlisted member may be this node at another address. So do not report
+    # unlisted members.
+    if not node.lines:
         problem = problem._replace(hides=problem.hides | {"stranger"})
     return problem._replace(urgency=Urgency.SERVER_STEP)
 
 
 def _consequence(node: AwayNode, views: Views) -> str:
-    """Return the end of the message about a lost primary, which says where its keys are, or "" for none."""
+    """Return the end of the message about a lost primary. It says where the keys are, or is empty."""
     primary = next((primary for primary in find_lost_primaries(views) if primary.id == node.id), None)
     if primary is None or not node.maybe_stopped:
         return ""
@@ -155,13 +158,18 @@ def _consequence(node: AwayNode, views: Views) -> str:
 
 
 def _likely_successor(primary: LostPrimary, views: Views) -> View | None:
-    """Return the replica with a lost primary's keys or, if none has received a write, any connected one."""
+    """Return the replica that will probably replace a lost primary, or None.
+
+    That is the replica with the primary's keys. If no replica has received a write, it is any empty replica
+    that has been connected to the primary.
+    """
     empty = (view for view in views.values() if view.me.primary_id == primary.id and not view.key_count)
     once_connected = (view for view in empty if link_down_seconds(view) is not None)
     replica = primary.successor or next(once_connected, None)
     if replica is None:
         return None
-    # A replica that has just come from another shard has none of this shard's data.
+    # A replica with the replication ID of another primary has just come from that primary's shard. It has
+    # none of this shard's data, so it is no successor.
     history = replica.info.get("master_replid")
     other_histories = {view.info.get("master_replid") for view in views.primaries}
     if history is not None and history in other_histories:
@@ -172,7 +180,7 @@ def _likely_successor(primary: LostPrimary, views: Views) -> View | None:
 def _next_remedy(nodes: Sequence[AwayNode], stopped: Sequence[AwayNode], views: Views) -> Remedy | None:
     """Return what to do about `nodes`, which must come back before the rest of the `stopped` nodes.
 
-    Returns None for former primaries that need nothing else done first.
+    Returns None if `nodes` are former primaries and no other step has to come before theirs.
     """
     if all(node.is_outdated(views) and node.maybe_stopped for node in stopped):
         return _start_remedy(nodes, views, held=False)
@@ -188,7 +196,7 @@ def _next_remedy(nodes: Sequence[AwayNode], stopped: Sequence[AwayNode], views: 
         stranded += node.stranded_replicas(views)
     if stranded:
         return held_syncs.detach_remedy(stranded, views)
-    if nodes[0].standalone:  # then they all are (`_first_to_come_back`)
+    if nodes[0].standalone:  # if one node is standalone, all are (see `_first_to_come_back`)
         names = [node.name for node in nodes]
         enable = f"set 'cluster-enabled yes' in the config file of {join_words(names)}"
         stop = held_syncs.save_and_stop_step(names, views.values())
@@ -200,7 +208,7 @@ def _next_remedy(nodes: Sequence[AwayNode], stopped: Sequence[AwayNode], views: 
 def _await_failover_remedy(nodes: Sequence[AwayNode], views: Views) -> Remedy | None:
     """Return advice to wait if replicas are about to be elected, or None.
 
-    Their data is newer than the RDB file that their primary would load if it were started.
+    The replicas have newer data than the RDB file that their primary would load if it were started.
     """
     ids = {node.id for node in nodes}
     lost = [primary for primary in find_lost_primaries(views) if primary.id in ids]
@@ -227,7 +235,8 @@ def _is_past_waiting(primary: LostPrimary, successor: View, failover_seconds: fl
     """Whether it is too late to advise waiting for `successor` to take over."""
     if not is_lost_to_all(views.outside_lines[primary.id].values()):
         return False
-    # Once a primary is flagged, `rescue` reports on the election, unless the shard has never had a write.
+    # All nodes have flagged the primary as lost. If it has a successor, `rescue` now reports on the election.
+    # `rescue` does not cover a shard that has never had a write, so the elapsed time decides in that case.
     if primary.successor:
         return True
     down_seconds = link_down_seconds(successor) or 0  # None if it has not connected since it started
@@ -273,7 +282,7 @@ def _start_remedy(nodes: Sequence[AwayNode], views: Views, *, held: bool = True)
 
 
 def _copy_disk_step(nodes: Sequence[AwayNode], reason: str | None) -> str:
-    """Return the step that saves the disks of former primaries before anything can overwrite them."""
+    """Return the step that copies the former primaries' data directories before anything overwrites them."""
     copy = f"copy the data directory of {join_words([node.name for node in nodes])} to a safe place"
     return f"{copy}. It may have the last copy of its keys, because {reason}" if reason else copy
 
@@ -281,10 +290,11 @@ def _copy_disk_step(nodes: Sequence[AwayNode], reason: str | None) -> str:
 def _former_primary_remedy(
     nodes: Sequence[AwayNode], copy_reason: str | None, views: Views, *, has_retire: bool
 ) -> Remedy:
-    """Return the steps for former primaries whose keys may be needed; `copy_reason` is the reason, if known.
+    """Return the steps for former primaries whose keys may be needed. `copy_reason` says why, if known.
 
-    Only the operator can tell whether keys are missing. If so, the servers start as new nodes, because with
-    nodes.conf they would delete their keys as soon as they learn of the slots' new owners.
+    Only the operator can tell whether the cluster lacks keys. If it does, the servers start as new nodes,
+    without nodes.conf. With nodes.conf, they would delete their keys as soon as they learned that their slots
+    have new owners.
     """
     names = [node.name for node in nodes]
     replicas: list[str] = []

@@ -1,7 +1,8 @@
 """The fence with which `migrate` makes its source refuse writes. Pure.
 
-It is an impossible min-replicas-to-write. That stops scripts and open transactions too, works in and outside
-a cluster, and holds the original value, so any machine can lift it.
+The fence sets min-replicas-to-write to a number of replicas that no node can have. That also stops scripts
+and open transactions, and it works both in and outside a cluster. The number encodes the setting's original
+value, so a run on any machine can lift the fence.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ def fenced_problem(names: Sequence[str], undo: str = "clusterboot migrate TOPOLO
     message = f"{with_verb(names, 'refuses')} writes, because 'migrate' has fenced this source."
     hint = "if the clients have switched, stop the source. Otherwise, the target may be incomplete, so lift "
     hint += "the fence; writes to the target are not copied back:"
-    # This is a decision, so the line is not offered to scripts as a command.
+    # Only the operator can decide to lift the fence, so `undo` is not offered to scripts as a command.
     problem = refusal("source-fenced", message, names[0], hint=hint, extra_lines=(undo,), kind=Kind.FENCED)
-    # `status` also finds the fence as a reason, so the problem hides that duplicate.
+    # `status` reports the fence a second time, under the same code. Hide that duplicate.
     return problem._replace(hides=problem.hides | {problem.code})

@@ -1,7 +1,8 @@
 """Advice on putting full syncs on hold while a sync could delete the last copy of a key. Pure.
 
 A "hold" is a set of settings that make a node wait an hour before it starts a full sync. Advice to set a hold
-never includes a step that relies on the hold. The operator runs `status` in between, which verifies it.
+never includes a step that relies on the hold. The operator first runs `status` again, which verifies the hold
+and then shows that step.
 """
 
 from __future__ import annotations
@@ -25,11 +26,11 @@ from clusterboot.core.nodes.waiting_replicas import (
 from clusterboot.errors import Exit, Kind, Problem, Remedy, Urgency, join_steps, warning
 
 # With all of these settings, a primary starts no full sync for an hour. Redis 6.2 has only the first two, and
-# needs one command for each. The order matters there: a sync that is requested between the two commands still
-# waits for the old delay.
+# needs one command for each. Their order matters on Redis 6.2. With this order, a sync that is requested
+# between the two commands still waits for the old delay.
 _HOLD_SETTINGS = {DISKLESS_SYNC: "yes", SYNC_DELAY: "3600", SYNC_MAX_REPLICAS: "0"}
 _SETTINGS_IN_REDIS_6 = 2
-# Every hint that leads to a merge, or to serving an older copy, has this sentence.
+# A hint includes this sentence if following the hint merges keys or serves an older copy of the data.
 OLD_KEYS_CAUTION = "Deleted keys and older values may come back"
 
 
@@ -59,7 +60,7 @@ def hold_remedy(views: Collection[View], reason: str) -> Remedy:
 
 
 def old_settings_note(views: Iterable[View]) -> str:
-    """Return a hint's note on the current values that a hold overwrites. They are not saved anywhere else."""
+    """Return text for a hint. The text lists the values that a hold overwrites, which are saved nowhere."""
     names_by_settings = group_pairs((_overwritten_settings(view), view.name) for view in views)
     notes = []
     for settings, names in names_by_settings.items():
@@ -75,7 +76,7 @@ def old_settings_note(views: Iterable[View]) -> str:
 
 
 def _overwritten_settings(view: View) -> str:
-    """Return a node's own values of the settings that a hold would change, or "" if there are none."""
+    """Return a node's original values of the settings that a hold would change, or "" if there are none."""
     settings = []
     for setting, held_value in _HOLD_SETTINGS.items():
         if setting in view.config and view.config[setting] != held_value:
@@ -102,8 +103,8 @@ def start_held_step(names: Sequence[str], views: Iterable[View], *extra_options:
 def repair_network_steps(names: Sequence[str], views: Views) -> str:
     """Return the steps for servers that may be running but unreachable.
 
-    Their full syncs go on hold before the network is repaired, in case they have restarted with less data.
-    Returns "" if there are no such servers.
+    The steps put the servers' full syncs on hold before they repair the network, because the servers may have
+    restarted with less data. Returns "" if there are no such servers.
     """
     if not names:
         return ""
@@ -148,7 +149,7 @@ def shutdown_command(views: Iterable[View]) -> str:
 
 
 def hold_warnings(views: Views) -> Iterator[Problem]:
-    """Yield a warning if nodes have full syncs on hold, with how to release the hold once that is safe."""
+    """Yield a warning if nodes have full syncs on hold. If releasing the hold is safe, the hint says how."""
     names = [name for name, view in views.items() if has_hold_delay(view)]
     if not names:
         return
@@ -157,7 +158,8 @@ def hold_warnings(views: Views) -> Iterator[Problem]:
     if reason := next(reasons_to_hold(views), None):
         yield warning("copies-held", message, names[0], hint=f"do not release the hold yet, because {reason}")
         return
-    # A primary's extra keys may be new writes, or deletions that it lost in a restart.
+    # A key that only the primary has may be a new write. It may also be a deleted key that came back when the
+    # primary restarted, so warn about that.
     differences = [view.difference for view in views.values() if view.difference]
     risk = ""
     if any(difference.source_only for difference in differences):
@@ -183,7 +185,7 @@ def release_lines(views: Views) -> tuple[str, ...]:
 
 
 def blocking_hold_problems(views: Views) -> Iterator[Problem]:
-    """Yield the advice to release a hold as an urgent problem, if that is safe and `up` would be blocked."""
+    """Yield urgent advice to release a hold, if the hold would block `up` and releasing it is safe."""
     has_lone_node = any(len(view.peers) == 1 for view in views.values())  # it lists only itself
     node_must_join = has_lone_node and len(views) > 1
     replica_is_held_up = any(has_hold_delay(views[source]) for source in waiting_replicas(views))
@@ -208,7 +210,8 @@ def reasons_to_hold(views: Views) -> Iterator[str]:
         connected_count = to_int(view.info.get("connected_slaves", ""))
         if has_hold_delay(view) and connected_count > known_count:
             yield f"a server outside the topology is waiting to sync from {name} (INFO replication)"
-    # A former primary becomes a replica as soon as it learns that another node has replaced it.
+    # A former primary becomes a replica as soon as it learns that another node has replaced it. The full sync
+    # that follows could delete its keys.
     if unaware := [name for name, view in views.items() if _has_missed_failover(view, views)]:
         yield f"{join_few(unaware)} may still have to switch to another primary"
 
@@ -228,6 +231,6 @@ def _has_missed_failover(view: View, views: Views) -> bool:
     if primary is None:  # the node is a primary itself, or does not list its primary
         primary = view.me
     rivals = (other for other in views.primaries if other.id != primary.id and view.line_for(other.id))
-    # A claim with a lower epoch never wins a slot (clusterUpdateSlotsConfigWith).
+    # Ignore rivals with a lower epoch, because they never win a slot (clusterUpdateSlotsConfigWith).
     claims = (other.me.slots for other in rivals if other.me.epoch >= primary.epoch)
     return bool(view.key_count) and any(slots & primary.slots for slots in claims)

@@ -1,7 +1,8 @@
 """Retiring members: which nodes the entries under `retire` refer to, and what state they are in. Pure.
 
-An entry is an address or an ID. Its member may be live, dead, or forgotten by some or all members (after an
-interrupted run). It may also have left already, which is fine: a topology may keep old entries.
+An entry is an address or an ID. The member that it refers to may be live or dead. After an interrupted run,
+some or all other members may have forgotten that member. The member may also have left already, which is
+fine: a topology may keep old entries.
 """
 
 from __future__ import annotations
@@ -25,10 +26,10 @@ from clusterboot.topology import Node, RetireEntry, Topology
 
 
 class Leaver(NamedTuple):
-    """A retiring member: its `name` for messages, its `id`, and its `node` if it can be queried.
+    """A retiring member. `name` is for messages. `node` is None if the member cannot be queried.
 
-    `alive` means that it is still a full member, and takes part in the cluster until it is drained. If it is
-    not alive, the other nodes only have to forget it, and it is reset if it answers.
+    `alive` means that it is still a full member, and takes part in the cluster until it is drained. A member
+    that is not alive only has to be forgotten by the other nodes. If it answers, it is also reset.
     """
 
     name: str
@@ -43,8 +44,8 @@ class Leaving(NamedTuple):
 
     `refusals` block every run. The problems in `removal_refusals` block only runs that remove members.
 
-    Two fields name entries with a server that is not a member. Those in `empty` are as a reset leaves them,
-    with a new ID. Those in `occupied` may be other servers.
+    `empty` and `occupied` name entries whose server is not a member. A server in `empty` looks as if it has
+    been reset: it is empty and has a new ID. A server in `occupied` may not be the one that retired.
     """
 
     leavers: tuple[Leaver, ...] = ()
@@ -83,8 +84,9 @@ def find_leaving(
     """Return the members that the entries under `retire` refer to.
 
     `views` has the views of the nodes under `nodes`. `retiring` has the views of the `retire` entries that
-    answered, by entry name. For the entries that did not answer, `addresses` has the numeric address if it is
-    known, and `away` has the reason. `gone` has the IDs that the operator has declared permanently lost.
+    answered, by entry name. Two arguments describe the entries that did not answer: `addresses` has their
+    numeric addresses, where known, and `away` has the reasons. `gone` has the IDs that the operator has
+    declared permanently lost.
     """
     away = away or {}
     members = _member_views(views, retiring)
@@ -140,7 +142,10 @@ def find_leaving(
 
 
 def _was_reset(view: View, staying: Views) -> bool:
-    """Whether a server is empty and alone, but has had peers since it started, unlike a replacement."""
+    """Whether a server is empty and alone now, but has had peers since it started.
+
+    A new server that has replaced the member has never had peers.
+    """
     had_peers = to_int(view.cluster.get("cluster_stats_messages_pong_received", "")) > 0
     if not had_peers or view.id in staying.name_by_id:
         return False
@@ -156,8 +161,8 @@ def addressed_entries(topology: Topology) -> list[Node]:
 def shared_command_refusals(
     argv: Callable[[Node], Sequence[str]], retiring: Iterable[Node], staying: Sequence[Node]
 ) -> Iterator[Problem]:
-    """Refuse a stop command that is the same for a retiring node and for one that stays."""
-    # Backward, so that the first of several nodes with the same command is named.
+    """Refuse a stop command if its command line is the same for a retiring node and a staying node."""
+    # Iterate backward, so that the first node wins if several staying nodes have the same command line.
     name_by_command = {tuple(argv(node)): node.name for node in reversed(staying)}
     for node in retiring:
         command = tuple(argv(node))
@@ -171,8 +176,9 @@ def shared_command_refusals(
 def _member_views(views: Views, retiring: Views) -> Views:
     """Return the views whose CLUSTER NODES lines determine who is a member.
 
-    Usually these are the nodes under `nodes`. But if none of them knows a node that owns slots, the whole
-    current cluster is retiring, and the new nodes have not met it yet. The retiring nodes' views count then.
+    Usually these are the views of the nodes under `nodes`. But it can happen that only retiring nodes know an
+    owner of slots. Then the whole current cluster is retiring, and the new nodes have not met it yet. In that
+    case, the views of those retiring nodes are returned.
     """
     serving = set()
     for name, view in retiring.items():
@@ -187,9 +193,10 @@ def _member_views(views: Views, retiring: Views) -> Views:
 def _flag_orphans(leavers: Sequence[Leaver], views: Views, retiring: Views) -> Iterator[Leaver]:
     """Yield the leavers, with `alive` turned off for replicas that can never get in sync.
 
-    There are two cases. The replica's primary may have left already, because a run was killed halfway or
-    because members that had forgotten both nodes heard of the replica again. Or a failover gave the replica a
-    primary with a newer version, whose full sync it cannot read.
+    There are two cases:
+    - The replica's primary has already left. Either a run was killed halfway, or the members had forgotten
+      both nodes and then heard of the replica again.
+    - After a failover, the replica has a primary with a newer version, and cannot read its full sync.
     """
     member_by_id = {view.id: view for view in views.values()}
     member_by_id |= {leaver.id: retiring[leaver.name] for leaver in leavers if leaver.alive}
@@ -219,7 +226,7 @@ def retiring_nodes(topology: Topology, views: Views) -> Iterator[Node]:
 
 
 def _address_line(entry: RetireEntry, views: Views) -> Peer | None:
-    """Return a line with the address of an ID-only entry, or None if no member is connected to it."""
+    """Return a line that has the address of an ID-only entry. Returns None if no member has a link to it."""
     if not entry.id:
         return None
     lines = views.lines_about(entry.id).values()
@@ -238,8 +245,9 @@ def _leaver_from_view(entry: RetireEntry, view: View, views: Views) -> Leaver | 
     nodes_with_peers = [name for name, member in views.items() if len(member.peers) > 1]
     owns_slots = bool(view.me.slots) or any(line.slots for line in lines.values())
     known_to_all = bool(lines) and all(name in lines for name in nodes_with_peers)
-    # A node that owns slots has their keys, so it stays a member until drained, even if others forgot it.
-    # A node without slots that some members forgot only has to be forgotten everywhere, and reset.
+    # A node that owns slots has their keys, so it stays a member until it is drained, even if other members
+    # have forgotten it. A node without slots is no longer alive once some members have forgotten it. It only
+    # has to be forgotten by the rest, and then reset.
     alive = owns_slots or known_to_all
     if entry.node:
         node = entry.node._replace(name=entry.name)
@@ -273,7 +281,10 @@ def _both_lists_refusal(entry: RetireEntry, name: str) -> Problem:
 
 
 def _may_be_mistyped(failure: Problem, members: Views) -> bool:
-    """Whether a silent entry needs a warning. A stopped server does not, if all members are accounted for."""
+    """Whether to warn that an entry may have a wrong address, given the `failure` to reach it.
+
+    There is no warning if nothing listens at the address and the members list only each other.
+    """
     stopped_and_forgotten = failure.cause is Cause.NOT_LISTENING and not members.outside_lines
     return failure.cause in Cause.MAYBE_DEAD and not stopped_and_forgotten
 
@@ -287,7 +298,10 @@ def _unknown_entry_warning(entry: RetireEntry) -> Problem:
 
 
 def _other_cluster_warning(entry: RetireEntry, views: Views) -> Problem:
-    """Warn about an entry that owns slots in another cluster; the nodes in `views` may form a second one."""
+    """Warn about an entry that owns slots in another cluster.
+
+    The nodes in `views` may have formed a second cluster. If they have no keys, the hint says how to undo it.
+    """
     message = f"{entry.name} under 'retire' owns slots in a different cluster, so its data is not moved."
     hint = "delete the entry"
     if not any(view.key_count for view in views.values()):
@@ -303,8 +317,9 @@ def _maybe_alive_refusals(
 ) -> Iterator[Problem]:
     """Refuse to retire a member that does not answer, as long as other nodes have not flagged it as lost.
 
-    `failure` is the reason why it does not answer. `given_up` means that the operator has declared it lost.
-    That is enough, because a sole surviving primary never flags other nodes as failed.
+    `failure` is the reason why the member does not answer. `given_up` means that the operator has declared
+    the member lost. That declaration takes the place of the flags, because a sole surviving primary never
+    flags other nodes as failed.
     """
     unaware = [name for name, line in lines.items() if not line.flags & LOST_FLAGS]
     if not unaware:
@@ -325,7 +340,8 @@ def _maybe_alive_refusals(
 
 def _lost_slots_refusals(name: str, node_id: str, lines: dict[str, Peer], views: Views) -> Iterator[Problem]:
     """Refuse to forget a lost node that still owns slots; `views` covers every node that answers."""
-    # A node that is importing a slot still lists the source as the owner, even after a replica takes over.
+    # Ignore the slots that another node serves. A node that is importing a slot still lists the source as the
+    # owner, even after the source's replica has taken over.
     slots = union(line.slots for line in lines.values()) - views.served_slots
     if not slots or not is_lost_to_all(lines.values()):
         return
@@ -333,7 +349,7 @@ def _lost_slots_refusals(name: str, node_id: str, lines: dict[str, Peer], views:
     # A member started from a backup shows the slots of its keys as importing (verifyClusterConfigWithData).
     importers = (view.name for view in with_keys if _imports_from(view, node_id))
     promoted = next((view.name for view in with_keys if was_promoted(view)), None)
-    # If the node still has a replica, the remedy gives the slots to that replica, even without the keys.
+    # If the lost node still has a replica, the remedy gives the slots to that replica, even if it lacks keys.
     heir = next((view.name for view in views.values() if view.me.primary_id == node_id), None)
     steps = f"if you can start {name} with its data, list it under 'nodes' instead, and stop here"
     if replica := successor_of(node_id, views):
@@ -346,8 +362,8 @@ def _lost_slots_refusals(name: str, node_id: str, lines: dict[str, Peer], views:
             hint = f"assign these slots to the replica {heir}, giving up any keys that {importer} lacks:"
         remedy = give_up_keys_remedy(node_id, views, hint)
     elif promoted and not heir:
-        # If a SETSLOT NODE that gave the lost node these slots reached only their previous owner, its replica
-        # never learned of them.
+        # The lost node's replica may have taken over without these slots. That happens if a SETSLOT NODE gave
+        # them to the lost node but reached only their previous owner, so the replica never learned of them.
         keys_note = f"The former replica {promoted} may have their keys"
         hint = "assign the slots to the node that has their keys, giving up any that it lacks:"
         remedy = give_up_keys_remedy(node_id, views, hint)

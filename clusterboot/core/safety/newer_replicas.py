@@ -1,8 +1,8 @@
 """Advice for replicas that would lose keys in a full sync: hold the sync, then promote them or merge. Pure.
 
-A replica is promoted only if no other node in its shard has writes that it lacks. Clients may still write to
-the old primary until the promotion. So the replica's own full syncs are put on hold as well, which keeps
-those writes on the old primary until the next look finds them.
+A replica is promoted only if it has every write that any other node in its shard has. Clients may still write
+to the old primary until the promotion. So the replica's own full syncs are put on hold as well. That keeps
+the old primary from syncing and losing those writes before the next look finds them.
 """
 
 from __future__ import annotations
@@ -37,11 +37,11 @@ urgent_problem = partial(refusal, urgency=Urgency.KEYS_IN_DANGER, hides=frozense
 # With these problems, keys are lost if the operator just waits.
 key_loss_problem = partial(urgent_problem, lasting=Lasting.RISKS_KEYS)
 _MAX_REPLICAS_DESCRIBED = 3
-_NO_SHARED_HISTORY = inf  # as a result of `bytes_ahead`
+_NO_SHARED_HISTORY = inf  # what `bytes_ahead` returns for two nodes without a shared history
 
 
 class _Shard(NamedTuple):
-    """A shard whose replicas `at_risk` would lose keys by syncing from the server `source`."""
+    """A shard in which the replicas in `at_risk` would lose keys if they synced from the server `source`."""
 
     source: View
     members: list[View]
@@ -72,7 +72,7 @@ class _Shard(NamedTuple):
 
     @property
     def may_undo_deletions(self) -> bool:
-        """Whether the source may lack the best replica's keys because clients have deleted them."""
+        """Whether clients may have deleted the keys that the best replica has and the source lacks."""
         started_empty = is_unchanged_since_load(self.source) and not self.source.key_count
         return not (started_empty or is_newer_than(self.best, self.source))
 
@@ -104,7 +104,7 @@ def _shards_at_risk(views: Views) -> list[_Shard]:
         source = views[name]
         if at_risk := [replica for replica in waiting if _is_at_risk(replica, source)]:
             replicas = [view for view in views.values() if view.me.primary_id == source.id]
-            # By name, because a node can be in both lists.
+            # Remove duplicates by name, because a node can be in both `waiting` and `replicas`.
             members = {view.name: view for view in (source, *waiting, *replicas)}
             shards.append(_Shard(source=source, members=list(members.values()), at_risk=at_risk))
     return shards
@@ -128,8 +128,9 @@ def _unpromotable_problem(shards: Sequence[_Shard], views: Views) -> Problem:
 
 def _allow_reads_remedy(replicas: Sequence[View]) -> Remedy:
     def settings_for(view: View) -> dict[str, str]:
-        # A run saves original settings as a mark in the barrier (see `nodes/borrowed`). If the mark stores
-        # only this setting, revert the barrier too, because no run would recognize the mark any more.
+        # A run may have turned stale reads off. It then saved the original value as a mark in
+        # cluster-migration-barrier (see `nodes/borrowed`). If no other setting has to be reverted, revert the
+        # barrier too. Once stale reads are back on, no run would recognize the mark.
         originals = values_to_revert(view.config)
         if originals.keys() == {SERVE_STALE, BARRIER}:
             return originals
@@ -143,7 +144,8 @@ def _allow_reads_remedy(replicas: Sequence[View]) -> Remedy:
 
 def _is_at_risk(replica: View, source: View) -> bool:
     difference = replica.difference
-    # If the source has all of the replica's writes, the replica's extra keys have been deleted since.
+    # A replica is safe if the source has all of its writes. Any keys that only the replica has were then
+    # deleted on the source later.
     if is_sync_lossless(replica, source):
         return False
     if source.key_count and is_contained_in(replica, source):
@@ -155,7 +157,8 @@ def _is_at_risk(replica: View, source: View) -> bool:
     is_own_primary = replica.me.primary_id == source.id
     is_held_with_keys = source.key_count and has_syncs_on_hold(source)
     if cluster_down and is_own_primary and is_held_with_keys:
-        # Values cannot be read until the cluster is back up, and the hold leaves time for `up` to do that.
+        # Values cannot be compared until the cluster is back up, and the hold leaves `up` time to restore
+        # service. So report only a replica that is known to be newer.
         return difference is not None and is_newer_than(replica, source)
     has_extra_keys = bool(replica.shard_keys or replica.reassigned_keys)
     if difference is None or not source.key_count:
@@ -167,7 +170,7 @@ def _is_at_risk(replica: View, source: View) -> bool:
 
 
 def _comparison_timed_out(replica: View) -> bool:
-    """Whether a replica's key comparison ran out of time without finding anything that a sync would lose."""
+    """Whether the comparison of a replica's keys ran out of time before it found any key at risk."""
     difference = replica.difference
     return difference is not None and not (difference.missing or difference.changed or difference.error)
 
@@ -222,7 +225,7 @@ def _emptied_problem(shards: Sequence[_Shard], views: Views) -> Problem:
     advice = f"promote {join_words(replicas)} immediately"
     if unheld:
         advice = f"put full syncs on hold and {advice}"
-    if all(shard.source_is_ahead for shard in shards):  # by FLUSHALL, for example, which may be intended
+    if all(shard.source_is_ahead for shard in shards):  # perhaps emptied on purpose, as with FLUSHALL
         event = "has been emptied"
         advice = f"only to undo that, {advice}"
     elif all(was_promoted(shard.source) for shard in shards):
@@ -240,7 +243,7 @@ def _emptied_problem(shards: Sequence[_Shard], views: Views) -> Problem:
 
 
 def _successor_in(shard: _Shard, views: Views) -> View:
-    """Return the replica to promote. If the best one was not compared, `successor_of` decides."""
+    """Return the replica to promote: the best one if its keys were compared. Otherwise ask `successor_of`."""
     best = shard.best
     if best.difference:
         return best
