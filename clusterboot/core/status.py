@@ -69,9 +69,11 @@ async def status(
     persist. A node counts as away if it has not sent all its replies after `seconds` seconds. Finding the
     reasons takes up to another 1.5 s, and checking a suspected clone another second.
 
-    `recorded` has the original settings of nodes that an earlier version of clusterboot left lowered
-    (`borrowed.with_marks`). With `timed`, this also measures response times, which takes a few more seconds
-    if a node seems slow. With `for_clients`, it also warns about what only the application would notice.
+    An earlier version of clusterboot may have left nodes lowered. `recorded` has the original settings of
+    those nodes (see `borrowed.with_marks`).
+
+    With `timed`, this also measures response times, which takes a few more seconds if a node seems slow. With
+    `for_clients`, it also warns about problems that only the application would notice.
     """
     until = now() + seconds
     wait_until = end_of_waiting(wait, until)
@@ -110,12 +112,12 @@ async def _result_of_look(
     """Return the result of a look after all follow-up queries, and the views of all members."""
     members, views = await find_members(fleet, topology, look.views, until=until)
     away_ids = away_node_ids(topology, look.views, look.away, fleet.ip)
-    topology = members.topology  # from here on, with the retiring members
+    topology = members.topology  # from here on, the topology includes the retiring members
     views = with_marks(views, recorded)
-    unresponsive: dict[str, bool] = {}
+    unresponsive_by_id: dict[str, bool] = {}
     for name, problem in look.away.items():
         node_id = away_ids[name]
-        unresponsive[node_id] = problem.cause in UNRESPONSIVE
+        unresponsive_by_id[node_id] = problem.cause in UNRESPONSIVE
     views = await with_replica_diffs(fleet, views, until)
     urgent = await find_urgent_problems(fleet, topology, views, away_ids, look.away, until=until)
     if any(not problem.transient for problem in urgent):
@@ -123,7 +125,7 @@ async def _result_of_look(
         ids = views.id_by_name | away_ids
         judge = Judge(place_nodes(topology), ids, mesh_only=True, gone=topology.gone)
         verdict = judge.verdict(views)
-        served = served_slots(views, verdict.nodes, unresponsive)
+        served = served_slots(views, verdict.nodes, unresponsive_by_id)
         verdict = verdict._replace(mesh=False, served=served)
         problems = [*urgent, *look.away.values(), *topology.warnings]
         return _result(topology, Findings(verdict, judge, views), problems), views
@@ -134,7 +136,7 @@ async def _result_of_look(
     away = with_start_advice(look.away, judge.ids, views, has_retire=bool(topology.retire))
     verdict = judge.verdict(views, away)
     if not verdict.ready and not goal.clones:
-        served = served_slots(views, verdict.nodes, unresponsive)
+        served = served_slots(views, verdict.nodes, unresponsive_by_id)
         verdict = verdict._replace(served=served)
     findings = Findings(verdict, judge, views, causes=(*goal.clones, *away.values()))
 
@@ -178,7 +180,8 @@ async def _with_application_warnings(
     """Return the result with the warnings about users, settings, data files, addresses and certificates."""
     topology = result.topology
     reasons = result.verdict.reasons
-    # The nodes that are left would make a misleading majority, and the outage comes first anyway.
+    # Skip these warnings if a node is unusable or a problem is urgent. The remaining nodes would make a
+    # misleading majority, and the outage has to be fixed first anyway.
     for reason in reasons:
         node_is_unusable = reason.exit is Exit.NODE
         outranks_refusals = reason.urgency < Urgency.REFUSAL  # a lower value is more urgent
@@ -192,7 +195,7 @@ async def _with_application_warnings(
 
 
 async def _with_other_run(result: StatusResult, fleet: Asker, views: Views, until: float) -> StatusResult:
-    """Return the result with a warning about another active run first, if there is one."""
+    """Return the result. If another run is active, a warning about that run comes before all others."""
     problems = result.verdict.reasons + result.warnings
     other_run = await other_run_warning(fleet, views, problems, until)
     if other_run is None:
@@ -202,7 +205,7 @@ async def _with_other_run(result: StatusResult, fleet: Asker, views: Views, unti
 
 async def _with_activity(result: StatusResult, fleet: Asker, look: Look, until: float) -> StatusResult:
     """Return the result with each node's load and response time, and a warning about slow nodes."""
-    # Advice that saves keys must not wait for measurements.
+    # Skip the measurements if keys are in danger, because the advice that saves the keys must not wait.
     urgent = any(reason.urgency is Urgency.KEYS_IN_DANGER for reason in result.verdict.reasons)
     timings = {}
     if not urgent:
@@ -244,7 +247,7 @@ def _soften_attach_refusals(refusals: Iterable[Problem], views: Views) -> Iterat
 
 
 async def _stranded_key_refusals(fleet: Asker, goal: Goal) -> Iterable[Problem]:
-    """Return why `up` would refuse to assign the unassigned slots: another node has their keys."""
+    """Return the refusals that `up` would give for unassigned slots whose keys are on another node."""
     if any(isinstance(step, AddSlots) for step in goal.plan.steps):
         holders = [view for view in goal.views.primaries if view.key_count]
         with suppress(NodeFailed):  # `up` checks again
@@ -272,7 +275,7 @@ async def _open_slot_warnings(fleet: Asker, views: Views, until: float) -> Itera
 
 
 async def _running_move_warnings(fleet: Asker, views: Views) -> Iterable[Problem]:
-    """Return warnings about atomic moves in progress, or about nodes that do not report them."""
+    """Return warnings about atomic moves in progress. If a node cannot be asked, warn about that instead."""
     if not any(view.in_atomic_move for view in views.values()):
         return ()
     from clusterboot.core.observe.running_jobs import running_job_warnings, running_jobs

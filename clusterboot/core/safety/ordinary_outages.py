@@ -1,6 +1,7 @@
 """Short advice for nodes that do not answer, when the other nodes show no sign of a disaster. Pure.
 
-The advice begins with the likely remedy. `explain` has the steps for rare cases that the nodes cannot show.
+The advice begins with the likely remedy. Some rare cases cannot be detected from the nodes' replies, and
+`clusterboot explain` has the steps for those.
 """
 
 from __future__ import annotations
@@ -22,11 +23,12 @@ _Rule = Callable[[Sequence[AwayNode], Views], Remedy]
 
 
 def ordinary_remedies(nodes: Sequence[AwayNode], views: Views, *, has_retire: bool) -> dict[str, Remedy]:
-    """Return the remedy for each of the `nodes` that may be stopped, or none if keys could be in danger."""
+    """Return a remedy for each node in `nodes` that may be stopped. Returns {} if keys could be in danger."""
     stopped = [node for node in nodes if node.maybe_stopped or node.standalone]
     former_ids = [node.id for node in stopped if node.was_replaced(views)]
     has_hold = bool(held_syncs.release_lines(views))
-    # A hold shows that a recovery is under way. Only an ordinary failover proves that it is over.
+    # A hold shows that a recovery is under way, so the outage is not an ordinary one. The exception is an
+    # ordinary failover, which proves that the recovery is over.
     if has_hold:
         all_stopped = len(stopped) == len(nodes)
         after_failover = former_ids and all_stopped
@@ -35,7 +37,8 @@ def ordinary_remedies(nodes: Sequence[AwayNode], views: Views, *, has_retire: bo
     if former_ids and last_copy_reason(former_ids, views):
         return {}
     rejoin = partial(_rejoin, has_retire=has_retire)
-    # A running member without a view is not a sign of a typo if the topology may account for it.
+    # A running member that has no view may mean that an address in the topology is mistyped. Do not suspect a
+    # typo if that member could be under `retire`, or could be one of `nodes`.
     accounted_for = has_retire or any(node.lines for node in nodes)
     start_or_fix_address = partial(_start_or_fix_address, may_be_typo=not accounted_for)
 
@@ -61,7 +64,7 @@ def ordinary_remedies(nodes: Sequence[AwayNode], views: Views, *, has_retire: bo
     nodes_without_rule = groups.get(None)
     if nodes_without_rule:
         return {}
-    # Replacing a node needs all the others, so `rejoin` comes last.
+    # `rejoin` comes last, because it may replace a node, and that needs all other nodes to be running.
     rules: Sequence[_Rule] = (_start_only_copy, _resume, _check_access, start_or_fix_address, rejoin)
     remedies: dict[str, Remedy] = {}
     for rule in rules:
@@ -72,7 +75,7 @@ def ordinary_remedies(nodes: Sequence[AwayNode], views: Views, *, has_retire: bo
 
 
 def retire_remedy(members: Sequence[str], *, append: bool = False, command: str = REBALANCE) -> Remedy:
-    """Return the remedy that removes `members` from the cluster, which ends with `command`.
+    """Return the remedy that removes `members` from the cluster. Its last step is to run `command`.
 
     `append` means that the topology already has a `retire` list, so a second one would be an error.
     """
@@ -105,8 +108,8 @@ def _is_intact(views: Views) -> bool:
 def new_server_remedy(nodes: Sequence[AwayNode]) -> Remedy:
     """Return the advice for servers that no node knows of.
 
-    They are probably new. But a stopped replica with the last copy of a shard looks the same, and would sync
-    from an empty node.
+    They are probably new. But such a server could also be a stopped replica with the last copy of a shard,
+    which would sync from an empty node once started. So the advice includes a caution about old data.
     """
     if len(nodes) == 1:
         servers = f"{nodes[0].name}, or fix its address"
@@ -182,7 +185,8 @@ def _rejoin(nodes: Sequence[AwayNode], views: Views, *, has_retire: bool) -> Rem
     former = [node.name for node in nodes if node.was_replaced(views)]
     paused = [node.name for node in nodes if node.paused]
     steps = []
-    # With the hold, the next look would compare the keys, and take the deleted ones for lost writes.
+    # Release any hold first. Otherwise the next look would compare the keys, and mistake keys that clients
+    # have deleted for lost writes.
     if lines := held_syncs.release_lines(views):
         release = "".join(f"\n  {line}" for line in lines)
         steps.append(f"release the hold on full syncs, which is no longer needed:{release}")

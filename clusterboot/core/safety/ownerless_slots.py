@@ -1,4 +1,4 @@
-"""Stops a run in which slots have lost their owner. Assigning them could hide a loss of keys. Pure."""
+"""Stops a run in which slots have lost their owner. Assigning such slots could hide a loss of keys. Pure."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""Checks that run before the first change and find everything that forbids changing these nodes. Pure.
+"""Checks that run before the first change. They find every reason not to change these nodes. Pure.
 
-All checks run, so that the user sees every problem in one go. None can be overridden. If a node knows an ID
+All checks run, so that the user sees every problem at once. No check can be overridden. If a node knows an ID
 that is not in the topology, the run is refused, because MEET would spread that ID to the other nodes. Advice
 for members that do not answer is in `absent_nodes`.
 """
@@ -44,7 +44,7 @@ def node_refusals(topology: Topology, views: Views, away: Iterable[str] = ()) ->
 def _database_counts(views: Views) -> dict[str, int]:
     """Return how many databases each node has; only Valkey 9 and later may have more than one."""
     databases = {name: to_int(view.config.get("cluster-databases", "")) for name, view in views.items()}
-    # The count is 0 for a node that does not report the setting.
+    # Leave out the nodes that do not report the setting. Their count is 0.
     return {name: count for name, count in databases.items() if count}
 
 
@@ -52,7 +52,7 @@ def databases_needed(views: Iterable[View]) -> int:
     """Return the `cluster-databases` value that hints recommend: the largest among these nodes.
 
     A lower value could require another restart, because clients may write to a database that is still empty.
-    For a node that rejects CONFIG, the highest database that has keys determines the value.
+    If a node rejects CONFIG, its value is inferred from its highest database that has keys.
     """
     needed = 1
     for view in views:
@@ -62,7 +62,10 @@ def databases_needed(views: Iterable[View]) -> int:
 
 
 def missing_databases(sources: Iterable[View], target: View) -> list[int]:
-    """Return the databases in which `sources` have keys and that `target` lacks, given that it lacks one."""
+    """Return the databases that `target` lacks although `sources` have keys in them.
+
+    The caller must already know that `target` lacks at least one such database.
+    """
     with_keys: set[int] = set()
     for view in sources:
         with_keys.update(number for number, keys in view.databases.items() if keys)
@@ -71,7 +74,7 @@ def missing_databases(sources: Iterable[View], target: View) -> list[int]:
     missing = [number for number in used if number >= database_count]
     if target.config and missing:
         return missing
-    # If CONFIG is refused, only the highest database is certain to be missing.
+    # Without the target's setting, only the highest database in use is certain to be missing.
     return [max(used)] if used else []
 
 
@@ -85,9 +88,12 @@ def describe_databases(numbers: Sequence[int]) -> str:
 def database_refusals(primary_of: Mapping[str, str], views: Views) -> Iterator[Problem]:
     """Refuse replicas that lack a database in which other nodes have keys.
 
-    Such a replica writes those keys over keys of the same name in another database, and still reports its
-    link as up. `primary_of` has the current and planned replicas. If a planned replica lacks the database,
-    all primaries without slots that lack it are named too, because they may receive such keys later.
+    Such a replica writes those keys to another database, where they overwrite keys of the same name. It still
+    reports its link as up.
+
+    `primary_of` has the current and planned replicas. If a planned replica lacks the database, the refusal
+    also names every other primary that has no slots and lacks the database. Those primaries may receive such
+    keys later.
     """
     if not views:
         return
@@ -140,8 +146,8 @@ def node_warnings(
 ) -> Iterator[Problem]:
     """Yield the warnings about nodes; none of them forbids a change.
 
-    `primary_of` maps each current or planned replica to its primary. `nodes` tell hints where to find the
-    passwords.
+    `primary_of` maps each current or planned replica to its primary. The hints use `nodes` to say where the
+    passwords can be found.
     """
     if _has_requirepass(views):
         yield from masterauth_warnings(primary_of, views, nodes)
@@ -226,7 +232,7 @@ def _keys_unchecked(views: Views) -> Iterator[Problem]:
 
 
 def _failed_saves(views: Views) -> Iterator[Problem]:
-    # A node that also rejects writes makes the cluster not Ready, so `diagnosis.reasons` reports it instead.
+    # Skip a node that also rejects writes. It makes the cluster not Ready, so `diagnosis.reasons` reports it.
     if names := [name for name, view in views.items() if view.cannot_save and view.writable]:
         message = (
             f"the last save failed on {join_few(names)} (INFO persistence), so the newest data may exist "
@@ -237,7 +243,7 @@ def _failed_saves(views: Views) -> Iterator[Problem]:
 
 
 def _open_slot_warnings(views: Views) -> Iterator[Problem]:
-    # Valkey replicas also list their primary's open slots.
+    # Check only the primaries, because Valkey replicas repeat their primary's open slots.
     if names := [view.name for view in views.primaries if view.me.has_open_slots]:
         message = (
             f"{with_verb(names, 'has')} slots in migrating or importing state: "
@@ -245,7 +251,8 @@ def _open_slot_warnings(views: Views) -> Iterator[Problem]:
         )
         hint = f"run '{REBALANCE}' to finish the move; if slots are still moving, wait instead"
         if not any(view.me.migrating for view in views.primaries):
-            # A node that starts with keys of other nodes' slots shows them as importing, before Redis 8.4.
+            # Slots that are only importing may not come from a move. Before Redis 8.4, a node that starts
+            # with keys in other nodes' slots shows those slots as importing.
             hint += f". {OLD_KEYS_CAUTION} if a node has restarted from an older file"
         yield warning("slots-open", message, names[0], hint=hint, kind=Kind.NEEDS_REBALANCE)
 
@@ -264,7 +271,7 @@ def _describe_open_slots(views: Views) -> list[str]:
 
 
 def stale_slot_warnings(stale: Mapping[str, Slots]) -> Iterator[Problem]:
-    """Warn about replicas that list open slots that their primaries do not (`stale_open_slots`)."""
+    """Warn about replicas that list a slot as open although their primary does not (`stale_open_slots`)."""
     if stale:
         details = join_few([f"{slots.phrase} on {name}" for name, slots in stale.items()])
         message = (
@@ -276,7 +283,7 @@ def stale_slot_warnings(stale: Mapping[str, Slots]) -> Iterator[Problem]:
         yield warning("slots-open", message, first_replica, hint=hint, kind=Kind.NEEDS_REBALANCE)
 
 
-# A node that is listed twice also makes the cluster look not Ready. Only the cause is reported.
+# A node that is listed twice also makes the cluster look not Ready. This refusal hides those symptoms.
 _clone_refusal = partial(refusal, urgency=Urgency.CLONE, hides=frozenset({Exit.NOT_READY}))
 
 
@@ -293,11 +300,11 @@ def _duplicate_servers(views: Views) -> Iterator[Problem]:
 def _duplicate_ids(views: Views) -> Iterator[Problem]:
     names_by_id = group_pairs((view.id, name) for name, view in views.items())
     for node_id, names in names_by_id.items():
-        # `same-server` covers a process that is listed twice.
+        # Count each process once, because `same-server` already reports a process that is listed twice.
         processes = _one_name_per_process(names, views)
         if len(processes) > 1:
-            # The original is the server that has been running longer, or has more keys. The address that
-            # other nodes list proves nothing, because they use the latest address that they saw for an ID.
+            # Take the server with the longest uptime as the original. In a tie, take the one with more keys.
+            # The address that other nodes list proves nothing: it is just the last one they saw for the ID.
             original = max(processes, key=lambda name: (views[name].uptime, views[name].key_count))
             copies = [name for name in processes if name != original]
             if any(views[name].key_count for name in copies):
@@ -380,10 +387,10 @@ def loopback_refusals(topology: Topology, meets: Iterable[Meet], views: Views) -
 def away_node_ids(
     topology: Topology, views: Views, away: Container[str], ip_of: Callable[[str], str]
 ) -> dict[str, str]:
-    """Return the IDs of the nodes in `away`, found by their addresses in the other nodes' lists.
+    """Return the IDs of the nodes in `away`, by looking up their addresses in the other nodes' CLUSTER NODES.
 
     `ip_of` returns a node's address, if its name resolves. Other nodes may still list a node at a former
-    address. So if exactly one node and exactly one disconnected ID remain unmatched, they are paired up.
+    address. So if exactly one node and exactly one disconnected ID remain unmatched, that node gets that ID.
     """
     lines = _outside_lines(views)
     id_at = {(peer.ip, peer.port): peer.id for peer in lines if peer.ip}
@@ -412,7 +419,7 @@ def know_only_members(views: Views, ids: Mapping[str, str]) -> bool:
     """
     others = [peer for peer in _outside_lines(views) if peer.id not in ids.values()]
     other_ids = {peer.id for peer in others}
-    # Each node whose ID is unknown can account for one disconnected ID.
+    # A disconnected ID may belong to an away node whose ID is unknown. Allow one such ID for each such node.
     unknown_count = len([node_id for node_id in ids.values() if isinstance(node_id, UnknownId)])
     return len(other_ids) <= unknown_count and not any(peer.connected for peer in others)
 

@@ -1,7 +1,8 @@
 """What to do first when keys are in danger, or when no replica takes over from a lost primary. Pure.
 
 No command here deletes the last copy of a key, in whatever order and however slowly the commands are run. A
-server may still have newer data on disk. The steps that recover it come first (`Problem.server_steps`).
+server may still have newer data on disk, so the steps that recover that data come first
+(`Problem.server_steps`).
 """
 
 from __future__ import annotations
@@ -33,8 +34,9 @@ from clusterboot.core.safety.ordinary_outages import resume_step
 from clusterboot.errors import Lasting, Problem, Remedy, join_steps
 from clusterboot.topology import Auth, Tls
 
-# The cluster-migration-barrier that keeps replicas in their shards: a replica migrates only if its primary
-# keeps this many other replicas. A run cannot save and revert a higher barrier (see `nodes/borrowed`).
+# This value of cluster-migration-barrier keeps replicas in their shards. A replica migrates only if its
+# primary would still have this many other replicas. The value is no higher, because a run could not save and
+# revert a higher barrier (see `nodes/borrowed`).
 _NO_MIGRATION = 7
 
 
@@ -81,9 +83,9 @@ def merged_cluster_problems(
     `away` has the IDs of our nodes that do not answer, by name. Their nodes.conf must also be deleted, or
     they would merge the clusters again.
 
-    Some replicas in the other cluster may have changed shards, and `old_primaries` has their original
-    primaries. They must replicate those primaries again first, because a Valkey 9.1 node deletes its keys if
-    it is promoted in a different shard.
+    Some replicas in the other cluster may have changed shards. `old_primaries` has their original primaries.
+    Before any promotion, these replicas must return to their original primaries, because a Valkey 9.1 node
+    deletes its keys if it is promoted in a different shard.
     """
     if not at_risk:
         return
@@ -114,7 +116,8 @@ def merged_cluster_problems(
         if away:
             steps.append(f"make sure that {join_words(list(away))} {inflect('is', away)} stopped as well")
         steps.append(held_syncs.delete_nodes_conf_step([*ours, *away]))
-        # Until they are promoted, the other cluster's nodes would sync from any server at our addresses.
+        # Our nodes must stay stopped. Until the other cluster's nodes are promoted, they would sync from any
+        # server at our addresses.
         hint = (
             "leave those nodes stopped. The commands below promote the other cluster's nodes and make them "
             f"forget the stopped nodes (ignore errors about replicas). Run them, then {RERUN_STATUS}:"
@@ -152,11 +155,12 @@ def _separation_lines(
     for name, primary in old_primaries.items():
         yield f"{cli[name]} CLUSTER REPLICATE {primary}"
     for name, view in others.items():
-        # A node that is still a primary may become a replica in the meantime.
+        # Promote even a node that is still a primary, because it may become a replica before the line is run.
         if view.key_count and view.me.primary_id not in others.name_by_id:
             yield f"{cli[name]} {TAKEOVER}"
     for name, view in others.items():
-        # Valkey sends a MEET to any server at the address of a node that has been missing for a long time.
+        # Our nodes must be forgotten. Once a node has been missing for a long time, Valkey sends a MEET to
+        # any server at that node's address.
         if known := [node_id for node_id in ids if view.line_for(node_id)]:
             yield " && ".join(f"{cli[name]} CLUSTER FORGET {node_id}" for node_id in known)
 
@@ -182,7 +186,7 @@ def _rdb_ignored(views: Views) -> Iterator[Problem]:
         f"{with_verb(names, 'has')} restarted with 'appendonly yes' and found no AOF. Any "
         "dump.rdb was ignored, and the next save or SHUTDOWN will overwrite it."
     )
-    # Replicas that are waiting for their first sync still have their own dump.rdb, which may be newer.
+    # Include the replicas that are waiting for their first sync. Their own dump.rdb may be newer.
     ids = {view.id for view in primaries}
     names += [name for name, view in views.items() if view.me.primary_id in ids and started_without_aof(view)]
     if unheld := held_syncs.unheld_nodes(views.values()):
@@ -207,8 +211,8 @@ def _primaries_still_replicating(views: Views) -> Iterator[Problem]:
     """Yield a problem for each node that is a primary in the cluster but still tries to replicate a server.
 
     If that server came back empty, the node would sync from it and lose its keys. Redis 8 leaves nodes in
-    this state after two of them have replicated each other. During a failover, a new primary briefly looks
-    the same.
+    this state after two nodes have replicated each other. During a failover, a new primary briefly looks the
+    same, so a node is not reported if its link went down only recently.
     """
     for name, view in views.items():
         down_seconds = link_down_seconds(view)  # None if it has not connected since it started
@@ -309,7 +313,7 @@ def _promote_or_start_remedy(gone: Sequence[LostPrimary], views: Views, names: M
     pronoun = it_or_them(dead)
     network = held_syncs.repair_network_steps(dead, views)
     stop = f"make sure that {nodes} {inflect('is', dead)} stopped, and that nothing restarts {pronoun}"
-    # If other nodes list a primary without an address, another server has taken that address.
+    # A primary that is listed without an address cannot be started, because another server has its address.
     startable = [_name_of(primary, names) for primary in gone if primary.line.ip]
     all_have_successors = len(successors) == len(gone)
     if replicas_are_newer and all_have_successors:
@@ -342,7 +346,7 @@ def _failover_pending_problem(gone: Sequence[str], successors: Sequence[View]) -
 
 
 def _name_of(gone: LostPrimary, names: Mapping[str, str]) -> str:
-    """Return a lost primary's name. Fall back to its address or, if no node knows that, to its ID."""
+    """Return a lost primary's name, or else its address. If no node knows the address, return its ID."""
     if name := names.get(gone.id):
         return name
     if gone.line.ip:

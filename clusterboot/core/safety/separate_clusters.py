@@ -1,8 +1,9 @@
 """Decides whether a MEET may join groups of nodes that own slots but do not know each other. Pure.
 
-After a MEET, each slot has one owner: the node with the highest config epoch. The other node deletes its keys
-in that slot (cluster_legacy.c, clusterUpdateSlotsConfigWith). So groups are joined only if they share no
-slot, like the parts of one cluster that is half built or was restored from backups.
+If two nodes own the same slot, a MEET leaves the slot with the node that has the higher config epoch. The
+other node deletes its keys in that slot (cluster_legacy.c, clusterUpdateSlotsConfigWith). So groups are
+joined only if they share no slot. Examples are the parts of a half-built cluster, and nodes that were
+restored from one cluster's backups.
 """
 
 from __future__ import annotations
@@ -40,7 +41,7 @@ class _Group(NamedTuple):
 
     @property
     def rank(self) -> tuple[int, int]:
-        """The key for sorting by size: serving all slots counts more than the number of nodes."""
+        """The key for sorting by size. It compares whether groups serve all slots, then their node counts."""
         tier = 1 if self.serves_all_slots else 0
         return tier, len(self.names)
 
@@ -60,7 +61,8 @@ def join_refusals(
 ) -> Iterator[Problem]:
     """Refuse to join separate groups of nodes that own slots.
 
-    The groups of a half-built cluster may be joined. With `rebalance`, so may any groups that share no slot.
+    The groups of a half-built cluster may be joined. With `rebalance`, any groups may be joined as long as
+    they share no slot.
     """
     groups = _owning_groups(views)
     if len(groups) < 2:
@@ -79,7 +81,8 @@ def join_refusals(
         merge = _merge_remedy(topology, with_keys, views)
         yield _shared_slots_refusal(pairs, views, merge)
         return
-    # Until a lost node is under `retire`, `unlisted_nodes` reports it and the node restored from its backup.
+    # Skip a node that was restored from the backup of a lost node. `unlisted_nodes` reports both nodes until
+    # the lost node is listed under `retire`.
     restored = nodes_from_backups(views)
     from_backup = {node.name for lost_id, node in restored.items() if lost_id not in topology.gone}
     parts = [part for part in with_keys if part.names[0] not in from_backup]
@@ -88,7 +91,10 @@ def join_refusals(
 
 
 def _dominant_group(groups: Sequence[_Group]) -> _Group | None:
-    """Return the group that is the cluster if no group has keys: the largest one that serves all slots."""
+    """Return the group to treat as the cluster when no group has keys.
+
+    That is the largest group that serves all slots. Returns None if there is no such group, or a tie.
+    """
     largest, second, *_ = sorted(groups, key=lambda group: group.rank, reverse=True)
     if largest.serves_all_slots and largest.rank > second.rank:
         return largest
@@ -97,7 +103,8 @@ def _dominant_group(groups: Sequence[_Group]) -> _Group | None:
 
 def _shared_slots_refusal(pairs: list[tuple[_Group, _Group]], views: Views, merge: Remedy | None) -> Problem:
     """Return the refusal for `pairs` of groups that have keys and own the same slots."""
-    # `up --rebalance` joins a node that has a copy of another's keys only if no other groups overlap.
+    # First report the overlaps that are not mere copies. `up --rebalance` can join a node that has a copy of
+    # another node's keys, but only if no other groups overlap.
     distinct = []
     for first, second in pairs:
         is_copy = views[first.names[0]].copy_of or views[second.names[0]].copy_of
@@ -109,9 +116,9 @@ def _shared_slots_refusal(pairs: list[tuple[_Group, _Group]], views: Views, merg
 
 
 def with_merge_caution(problem: Problem, views: Views) -> Problem:
-    """Return the problem with a caution if its `up --rebalance` would also bring in a node's own keys.
+    """Add a caution to a problem if it advises `up --rebalance`, and that would merge a joining node's keys.
 
-    The problem may be about something else entirely, such as an old ID to retire.
+    The problem itself may be about something else entirely, such as an old ID to retire.
     """
     # A primary has yet to join if it lists only itself, or owns no slots.
     joining = (view for view in views.primaries if len(view.peers) == 1 or not view.me.slots)
@@ -125,7 +132,7 @@ def with_merge_caution(problem: Problem, views: Views) -> Problem:
 
 
 def plan_slot_drops(views: Views) -> tuple[Views, tuple[DropSlots, ...]]:
-    """Plan for every node that has a copy of another node's keys (`copy_of`) to drop its slots.
+    """Plan a `DropSlots` step for every node that has a copy of another node's keys (`copy_of`).
 
     Returns the views as they will be afterward, and the steps. Such a node joins with keys but no slots. Any
     keys that the slots' owner lacks are then moved to the owner.
@@ -141,10 +148,10 @@ def plan_slot_drops(views: Views) -> tuple[Views, tuple[DropSlots, ...]]:
 
 
 def _overlapping_pairs(groups: Sequence[_Group]) -> Iterator[tuple[_Group, _Group]]:
-    """Yield (earlier, later) for every group that shares a slot with an earlier one, using the first match.
+    """Yield (earlier, later) for each group that shares a slot with an earlier group.
 
-    Yielding every pair would be too slow: 100 nodes started from one dump make 4,950 pairs, each with
-    thousands of ranges.
+    If a group overlaps several earlier groups, it is paired only with the first of them. Yielding every pair
+    would be too slow: 100 nodes started from one dump make 4,950 pairs, each with thousands of ranges.
     """
     owned = union(group.slots for group in groups)
     claim_count = sum(len(group.slots) for group in groups)
@@ -166,7 +173,7 @@ def outranked_owner_refusals(views: Views) -> Iterator[Problem]:
     if len(groups) < 2 or any(_overlapping_pairs(groups)):
         return
     served = {view.id: view.me.slots for view in views.values()}
-    outdated = []  # lines with slots that their node does not serve
+    outdated = []  # (line, slots): the line lists its node as the owner of slots that the node does not serve
     for line in views.lines:
         if former_slots := line.slots - served.get(line.id, NO_SLOTS):
             outdated.append((line, former_slots))
@@ -208,7 +215,7 @@ def _leftover_refusals(
 def _unplanned_slots_refusals(
     views: Views, fresh: Placement, groups: list[_Group], hint: str
 ) -> Iterator[Problem]:
-    """Refuse each owner of slots that the layout for fresh nodes does not assign to it."""
+    """Refuse each node that owns slots that it would not get in the layout for fresh nodes."""
     for group in groups:
         for name in group.owners:
             # A retiring node gets no slots.
@@ -223,9 +230,10 @@ def _unplanned_slots_refusals(
 
 
 def _reused_server_step(servers: Sequence[View]) -> str | None:
-    """Return the step for servers that may just have started with old files, or None if they are a cluster.
+    """Return the step for servers that may merely have been started with old files.
 
     Such a server knows no other node, and claims the slots of its keys. The step keeps the keys in a file.
+    Returns None if any of the servers looks like a cluster: it knows other nodes, or it owns all slots.
     """
     for view in servers:
         knows_others = len(view.peers) > 1
@@ -244,13 +252,15 @@ def _empty_groups_refusal(main: _Group, empty: Sequence[_Group], views: Views) -
     holders = [name for name in main.names if views[name].key_count]
     owner = holders[0] if holders else main.owners[0]
     hint = f"remove {it_or_them(names)} from 'nodes'"
-    # Nodes that know nodes outside the topology may belong to a live cluster.
+    # Suggest a reset only if these nodes know no node outside the topology. Otherwise they may belong to a
+    # live cluster.
     known_ids = (peer.id for name in names for peer in views[name].peers)
     know_only_listed_nodes = all(node_id in views.name_by_id for node_id in known_ids)
     if know_only_listed_nodes:
         reset = f"run CLUSTER RESET HARD on {join_words(names)}, which {inflect('has', names)} no keys"
         hint = f"{reset}, then rerun the same command; or {hint}"
-    # Taking a whole cluster apart is rarely the answer to one server with old keys.
+    # If the keys may just be leftovers on a reused server, first suggest emptying that server. That is more
+    # likely right than resetting a whole cluster.
     step = None
     if main.keys and any(group.serves_all_slots for group in empty):
         step = _reused_server_step([views[name] for name in main.names])
@@ -266,7 +276,7 @@ def _empty_groups_refusal(main: _Group, empty: Sequence[_Group], views: Views) -
 
 
 def _copied_keys_refusal(views: Views) -> Problem:
-    """Return the problem of lone nodes that have a copy of another node's keys, given that there are any."""
+    """Return the problem of lone nodes that have a copy of another node's keys. At least one must exist."""
     copies = {name: view.copy_of for name, view in views.items() if view.copy_of}
     keys = {name: count_of(view.key_count, "key") for name, view in views.items()}
     pairs = [f"{name} ({keys[name]}) has keys from {owner} ({keys[owner]})" for name, owner in copies.items()]
@@ -286,7 +296,7 @@ def _copied_keys_refusal(views: Views) -> Problem:
 
 
 def _rival_owners(first: _Group, second: _Group, views: Views) -> tuple[str, str, Slots]:
-    """Return one node from each group that owns a shared slot, and all slots that both groups own."""
+    """Return an owner of shared slots from each of the two groups, and all the slots that they share."""
     shared = first.slots & second.slots
     owner = next(name for name in first.owners if views[name].me.slots & shared)
     peer = next(name for name in second.owners if views[name].me.slots & shared)
@@ -302,7 +312,7 @@ def _rival_keys_refusal(pairs: list[tuple[_Group, _Group]], views: Views, merge:
     if knows_others:
         remedy = merge or _remove_remedy(smaller[0].names)
     else:
-        # By name, because a node can be in several pairs.
+        # Remove duplicates by name, because a node can be in several pairs.
         lone = {view.name: view for view in first_nodes if len(view.peers) == 1}
         remedy = _lone_servers_remedy(list(lone.values()))
     first, second = pairs[0]
@@ -368,7 +378,8 @@ def _merge_remedy(topology: Topology, clusters: Sequence[_Group], views: Views) 
     members = [name for group in sources for name in group.names]
     removal = _remove_remedy(members)
     hint = f"{removal['hint']}. To merge the clusters, do that first, then "
-    # A source given as a plain address has neither a login nor TLS.
+    # A source given as a plain address has neither a login nor TLS. If either is needed, each source needs a
+    # topology file.
     needs_login = any(nodes[name].auth or views[name].config.get("requirepass") for name in members)
     if topology.tls or needs_login:
         by_file = {f"source-{index}.yaml": group for index, group in enumerate(sources, 1)}
@@ -393,7 +404,7 @@ def _can_read_all(target: _Group, clusters: Sequence[_Group], views: Views) -> b
 
 
 def _outside_owner_refusal(parts: Sequence[_Group], views: Views) -> Problem | None:
-    """Return the problem that a live node outside the topology owns slots of one of the `parts`, or None.
+    """Return a problem if a live node outside the topology owns slots that one of the `parts` also owns.
 
     This happens when a node is started from the backup of a node that has since come back.
     """

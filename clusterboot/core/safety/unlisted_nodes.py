@@ -4,8 +4,8 @@ Every such ID is refused, because MEET would spread it to other nodes. Many are 
 back empty with a new ID.
 
 Other nodes list the old ID at its address until they connect and find a different ID there, which takes a few
-tenths of a second. After that they list it without an address (`:0 noaddr`; cluster_legacy.c,
-clusterProcessPacket, 'PONG contains mismatching sender ID'). Only CLUSTER FORGET removes it.
+tenths of a second. After that they list the old ID without an address (`:0 noaddr`; cluster_legacy.c,
+clusterProcessPacket, 'PONG contains mismatching sender ID'). Only CLUSTER FORGET removes the old ID.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ FROM_BACKUP_STEP = (
 
 
 class UnknownId(str):
-    """A placeholder for the ID of a node that does not answer and that no node lists at its address."""
+    """A placeholder for the ID of a node that does not answer, used if no other node lists its address."""
 
     __slots__ = ()
 
@@ -88,13 +88,13 @@ def replacement_refusals(
     """Yield a problem for each node that must not be replaced with an empty server.
 
     `addresses` has the nodes whose server is not running. If such a node was a primary, its replicas would
-    mistake the empty server for it, and lose their data in a full sync. The nodes in `restarted` would come
-    back with the same ID but without their data.
+    mistake the empty server for their primary, and lose their data in a full sync. The nodes in `restarted`
+    would come back with the same ID but without their data.
     """
     ids_with_replicas = {view.me.primary_id for view in views.values()}
 
     def is_in_use(line: Peer, name: str) -> bool:
-        """Whether the member in `line` has replicas, or has slots and would be replaced under a new ID."""
+        """Whether replacing the member in `line` would affect replicas, or leave slots under an old ID."""
         if line.id in ids_with_replicas:
             return True
         gets_new_id = name not in restarted
@@ -124,7 +124,7 @@ def address_successors(lines: Mapping[str, Mapping[str, Peer]], views: Views) ->
     """Return, for each old ID, the node that now has its address under a different ID.
 
     `lines` has the lines about IDs outside the topology, by ID and by reporting node. A loopback address
-    refers to the reporting node's host, so it counts only if that host is this machine.
+    refers to the reporting node's host, so it is matched only if the reporting node runs on this machine.
     """
     name_at: dict[tuple[str, int], str] = {}
     for name, view in views.items():
@@ -173,10 +173,11 @@ class _Unlisted:
 
     @property
     def dead(self) -> bool:
-        """Whether it no longer exists.
+        """Whether the node no longer exists.
 
-        That is the case if every node lists it either without an address, or as failed and without slots. It
-        is also the case if another node has its address and no link to it remains.
+        That is so in two cases:
+        - Each line about it either lacks an address, or shows it as failed and without slots.
+        - Another node has its address, and no node has a link to it.
         """
         lines = self.lines.values()
         if all(_is_written_off(line) for line in lines):
@@ -209,7 +210,8 @@ def unlisted_refusals(views: Views, away: Iterable[str], *, has_retire: bool) ->
         is_replaced = suspect or node.id in restored
         if is_replaced or node.dead or node.id in failed:
             gone.add(node.id)
-    # A dead primary's disk may have the last copy of its keys. Its lost replicas are given up only with it.
+    # A dead primary's disk may have the last copy of its keys. Its lost replicas get no advice of their own,
+    # because they are given up only together with that primary.
     with_unserved_slots = (node for node in nodes if node.peer.slots - views.served_slots)
     last_copies = {node.id for node in with_unserved_slots if node.dead and node.id not in restored}
     lost_replicas = {node.id for node in nodes if node.id in gone and node.peer.primary_id in last_copies}
@@ -220,11 +222,11 @@ def unlisted_refusals(views: Views, away: Iterable[str], *, has_retire: bool) ->
     to_retire = [node.id for node in nodes if node.id in dispensable]
     command = STATUS if release_lines(views) else REBALANCE  # `up` would wait for a held sync
     retire_gone = retire_remedy(to_retire, append=has_retire, command=command)
-    # A node that is away, and that no node lists at its address, may be one of these nodes: it may have
-    # moved, or its name may not resolve.
+    # An unlisted node may really be a node of the topology that has moved, or whose name does not resolve.
+    # Such a node is away, and no node lists its address. Skip the unlisted nodes that it could explain.
     unidentified = [node_id for node_id in away_ids if isinstance(node_id, UnknownId)]
     all_may_have_moved = len(nodes) <= len(unidentified)
-    alive: dict[tuple[str, ...], list[Peer]] = defaultdict(list)  # by the nodes that list them
+    alive_by_reporters: dict[tuple[str, ...], list[Peer]] = defaultdict(list)
     for node in nodes:
         may_have_moved = bool(unidentified) and node.id in gone
         if all_may_have_moved or may_have_moved or node.id in lost_replicas:
@@ -240,12 +242,12 @@ def unlisted_refusals(views: Views, away: Iterable[str], *, has_retire: bool) ->
             yield _lost_node_refusal(node, suspect, retire_gone)
         else:
             reporters = tuple(node.lines)
-            alive[reporters].append(node.peer)
+            alive_by_reporters[reporters].append(node.peer)
     retire_all = None
     if not _may_be_several_clusters(views):
         leavers = [node.id if node.id in gone else node.peer.address for node in nodes]
         retire_all = retire_remedy(leavers, append=has_retire)
-    for reporters, members in alive.items():
+    for reporters, members in alive_by_reporters.items():
         rest_is_fresh = len(reporters) + len(fresh) == len(views)
         is_small_part = len(reporters) < len(fresh) and len(reporters) <= len(members)
         if rest_is_fresh and is_small_part:
@@ -275,7 +277,8 @@ def _may_be_several_clusters(views: Views) -> bool:
     return len(with_peers) > 1
 
 
-# Planned roles and slots are meaningless while members are missing from the topology.
+# This refusal hides problems with roles and shares of slots. The planned roles and slots are meaningless
+# while members are missing from the topology.
 _unlisted_refusal = partial(
     refusal, kind=Kind.UNLISTED_MEMBER, hides=frozenset({"stranger", "roles-disagree", "shares-differ"})
 )
@@ -294,8 +297,10 @@ def _relist_step(lost: _Unlisted) -> str:
 def _has_backup_refusal(lost: _Unlisted, restored: View, retire: Remedy) -> Problem:
     """Return the problem that a member is lost and that `restored` has keys in its slots.
 
-    If the lost node restarts after `restored` has taken its slots, it becomes a replica of `restored` and
-    deletes its own keys (clusterUpdateSlotsConfigWith). That cannot happen if another node has its address.
+    If the lost node restarts after `restored` has taken its slots, the lost node becomes a replica of
+    `restored` and deletes its own keys (clusterUpdateSlotsConfigWith). So the advice is to list the lost node
+    again before starting it. That step is left out if another node has the lost node's address, because the
+    restart cannot happen then.
     """
     names = tuple(lost.lines)
     evidence = f"{restored.name} has {count_of(restored.key_count, 'key')} in its slots"
@@ -309,14 +314,14 @@ def _has_backup_refusal(lost: _Unlisted, restored: View, retire: Remedy) -> Prob
 def _dead_node_refusal(dead: _Unlisted, views: Views, suspect: str | None, retire: Remedy) -> Problem:
     """Return the problem that members still list a node that no longer exists.
 
-    `retire` is the remedy that retires it, and `suspect` is the node that may once have had its ID. If the
-    dead node's slots are unserved, the advice mentions that a backup may have their keys.
+    `retire` is the remedy that retires the dead node. `suspect` is the node that may once have had the dead
+    node's ID. If the dead node's slots are unserved, the advice mentions that a backup may have their keys.
     """
     names = tuple(dead.lines)
     successor = dead.successor
     address = dead.peer.address if dead.peer.ip else None
-    # If it was the target of an unfinished move, it may have had some of the slot's keys. FORGET also clears
-    # the open slot (clusterDelNode).
+    # If the dead node was the target of an unfinished move, it may have had some of the slot's keys, so the
+    # advice mentions a backup then too. The open slot needs no step: FORGET clears it (clusterDelNode).
     target_ids = set()
     for view in views.values():
         for _slot, target_id in view.me.migrating:
@@ -341,10 +346,10 @@ def _dead_node_refusal(dead: _Unlisted, views: Views, suspect: str | None, retir
     # A code hides that problem on all nodes, and a (code, node) pair hides it on one node.
     hides: set[str | tuple[str, str]] = {"stranger"}
     for view in views.values():
-        # A replica of a node outside the topology cannot be in sync.
+        # A replica of a node outside the topology cannot be in sync, so do not report that separately.
         if view.me.is_replica and view.me.primary_id not in views.name_by_id:
             hides.add(("replica-out-of-sync", view.name))
-    if suspect:  # the same run joins that node
+    if suspect:  # the run that retires the dead node also joins the suspect
         hides |= {"not-met", "slots-missing"}
     peer = successor or suspect or address
     problem = refusal("ghost", message, node=names[0], peer=peer, hides=frozenset(hides), **remedy)
@@ -352,7 +357,7 @@ def _dead_node_refusal(dead: _Unlisted, views: Views, suspect: str | None, retir
 
 
 def _same_address_refusal(node: _Unlisted, successor: str) -> Problem:
-    """Return the problem that an ID is listed as alive at the address of a node with a different ID.
+    """Return the problem that nodes list an ID as alive, although a node with another ID has its address.
 
     Either the other nodes' links are outdated, or a different node has that address in their network.
     """
@@ -378,7 +383,7 @@ def _lost_node_refusal(lost: _Unlisted, suspect: str | None, retire: Remedy) -> 
 
 
 def _other_cluster_refusal(names: Sequence[str], members: Sequence[Peer]) -> Problem:
-    """Return the problem that a topology of mostly fresh nodes lists a small part of a running cluster.
+    """Return the problem that the topology lists mostly fresh nodes, plus a small part of a running cluster.
 
     The advice retires no member, because that cluster is probably somebody else's.
     """

@@ -20,7 +20,7 @@ def failed_save_problem(disk: Persistence) -> Problem:
     elif not disk.view.me.is_replica:
         effect = "and rejects all writes until it has"
     elif disk.view.version.major >= 7:
-        effect = "and may exit at the next write"  # processCommand
+        effect = "and may exit at the next write"  # see processCommand in the server's source
     else:
         effect = "and would reject all writes after a failover"
     return _save_problem(disk.view.name, f"{disk.view.name} could not save its keys, {effect}.")
@@ -51,7 +51,10 @@ def failed_aof_problem(name: str) -> Problem:
 
 
 def interruption_problem(before: View, info: Mapping[str, str]) -> Problem | None:
-    """Return a problem if a node that is saving, and now has this `info`, may have lost keys in memory."""
+    """Return a problem if a node may have lost the keys in its memory while it was saving them.
+
+    `before` is an earlier view of the node, and `info` has its current INFO fields.
+    """
     if info.get("run_id", "") != before.run_id:
         event = "restarted"
     elif info.get("role") == "slave" and info.get("master_link_status") != "up":
@@ -89,20 +92,20 @@ def stopped_early_warning(names: Sequence[str]) -> Problem:
 
 
 def restarted_from_dump(before: View, views: Views) -> bool:
-    """Return whether a node has restarted without an AOF since `before`, and serves what it found on disk."""
+    """Return whether a node has restarted without an AOF since `before`, and serves the data it had saved."""
     after = views.get(before.name)
     if after is None or after.run_id == before.run_id:
         return False
     if after.info.get("aof_enabled") == "1":
         return False
-    # If a replica has taken over, the node is about to learn of that, and to sync from it.
+    # Return False if a replica has taken over. The node will soon notice, and sync from the new primary.
     others = (view for view in views.primaries if view is not after)
     replaced = any(view.me.slots & after.me.slots for view in others)
     return not after.me.is_replica and not was_promoted(after) and not replaced
 
 
 def moved_keys_lost_problem(name: str, sources: Sequence[str]) -> Problem:
-    """Return the problem for a target that has restarted before it saved the keys from these `sources`."""
+    """Return the problem for a target that restarted before it saved the keys it received from `sources`."""
     message = f"{name} restarted before it had saved the moved keys, so they may be lost."
     step = f"copy any dump.rdb of {join_words(sources)} now, before a save overwrites it"
     hint = "rerun the same command. Then run 'clusterboot restore COPY TOPOLOGY --existing keep', "
