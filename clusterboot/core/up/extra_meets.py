@@ -3,10 +3,10 @@
 Newcomers are nodes that join a live cluster. With the default cluster-node-timeout, gossip takes up to 30 s
 to tell all nodes about a newcomer and its role. After a MEET, two nodes exchange full headers immediately.
 
-Moved nodes have a new address. A peer accepts that address from gossip only once it considers the node
-failing, which takes cluster-node-timeout (clusterProcessGossipSection in cluster_legacy.c). A MEET to the new
-address gives both nodes each other's address. The handshake then ends immediately, with 'we already know this
-node'.
+A moved node has a new address. A peer accepts that address from gossip only after it has flagged the node as
+failing, and that takes cluster-node-timeout (clusterProcessGossipSection in cluster_legacy.c). A MEET to the
+new address gives both nodes each other's address. The handshake then ends immediately, with 'we already know
+this node'.
 
 In a one-sided pair, only one of the two nodes knows the other. For 60 s after CLUSTER FORGET, a node ignores
 gossip about the forgotten node (clusterBlacklistExists). It also ignores packets from unknown nodes, but it
@@ -26,7 +26,8 @@ from clusterboot.topology import Node, Topology
 
 Pair = tuple[str, str]
 
-# Max extra MEETs that a node sends per round, which also limits how many links are down at the same time.
+# Max extra MEETs per node and round. A MEET drops its pair's link, so this also limits how many links are
+# down at the same time.
 MAX_MEETS_PER_ROUND = 16
 # After a pair of nodes has had this many extra MEETs, each further MEET doubles the pause before the next.
 _MEETS_BEFORE_DOUBLING = 4
@@ -35,9 +36,10 @@ _MAX_DOUBLINGS = 5
 
 
 def joining_nodes(views: Views) -> frozenset[str]:
-    """Return the nodes that are joining a live cluster: they know fewer nodes than its primaries do.
+    """Return the nodes that are joining a live cluster.
 
-    A killed run may have left them at any point between the first MEET and the last link.
+    Such a node has no slots. It knows only itself, or it knows fewer nodes than every serving primary does. A
+    killed run may have left the node at any point between its first MEET and its last link.
     """
     peer_counts = [len(view.peers) for view in views.values() if view.state_ok and view.me.slots]
     if not peer_counts:
@@ -54,11 +56,11 @@ def joining_nodes(views: Views) -> frozenset[str]:
 
 
 def backoff_seconds(seconds: float, count: int) -> float:
-    """Return the seconds to wait before the next extra MEET for a pair that has already had `count` of them.
+    """Return the seconds to wait before a pair's next extra MEET.
 
-    The pause is `seconds` at first, and grows later. If a few MEETs did not help, the cause is not slow
-    gossip but something else, such as a changed role. Every MEET drops the pair's link, so it is better to
-    send them less and less often.
+    `count` is how many extra MEETs the pair has had. The pause is `seconds` at first, and grows later. If a
+    few MEETs did not help, the cause is not slow gossip but something else, such as a changed role. Every
+    MEET drops the pair's link, so it is better to send MEETs less and less often.
     """
     further_meets = max(0, count - _MEETS_BEFORE_DOUBLING)
     doublings = min(further_meets, _MAX_DOUBLINGS)
@@ -76,15 +78,15 @@ def newcomer_meets(
     """Return MEETs between the newcomers in `joining` and other nodes, where either side is out of date.
 
     Only the receiver learns from a MEET. The sender uses the reply to end the handshake and ignores the rest
-    of it (clusterProcessPacket). So if only the newcomer is out of date, the peer sends the MEET. A node
-    whose own state does not match the plan yet sends no MEET to advertise that state.
+    of it (clusterProcessPacket). So if only the newcomer is out of date, the peer sends the MEET. If a node's
+    own state does not match the plan yet, the node sends no MEET to advertise that state.
 
-    `attaching` maps newcomers that have yet to become replicas to their primaries. These newcomers meet only
-    their primaries, because any other node would have to learn their new role afterward anyway. `delayed` has
-    the (sender, receiver) pairs to skip because they had a MEET too recently.
+    Some newcomers have yet to become replicas, and `attaching` maps each of these to its planned primary.
+    Such a newcomer meets only its primary, because any other node would have to learn the new role afterward
+    anyway. `delayed` has the (sender, receiver) pairs to skip because they had a MEET too recently.
     """
     attaching = attaching or {}
-    # A node whose own state does not match the plan is among its own stale nodes.
+    # Find the nodes whose own state differs from the plan. Such a node appears in its own `stale` list.
     differing = {name for name, health in verdict.nodes.items() if name in health.stale}
     meets: list[Meet] = []
     for name in joining:
@@ -105,9 +107,10 @@ def _meet(sender: str, receiver: Node, receiver_view: View) -> Meet:
 
 
 def _outdated_pairs(newcomer: str, verdict: Verdict, differing: Container[str]) -> dict[str, Pair]:
-    """Return the (sender, receiver) of a MEET for each peer, if it or the newcomer is out of date.
+    """Map each peer that needs a MEET with the newcomer to the (sender, receiver) of that MEET.
 
-    `differing` has the nodes whose own state does not match the plan yet.
+    A MEET is needed if either of the two nodes is out of date about the other. `differing` has the nodes
+    whose own state does not match the plan yet.
     """
     pairs = {}
     newcomer_matches_plan = newcomer not in differing
@@ -131,7 +134,8 @@ def new_address_meets(nodes: Mapping[str, Node], views: Views) -> tuple[Meet, ..
     broken_links: dict[Pair, Peer] = {}
     for name, view in views.items():
         for peer in view.peers:
-            # A link to an address that drops all packets is listed as connected, with the flag fail?.
+            # Check `healthy`, not just the link state. If an address drops all packets, the link to it is
+            # still listed as connected, but the peer has the flag "fail?".
             if not peer.healthy and peer.id in views.name_by_id:
                 other = views.name_by_id[peer.id]
                 broken_links[name, other] = peer
@@ -139,7 +143,8 @@ def new_address_meets(nodes: Mapping[str, Node], views: Views) -> tuple[Meet, ..
     sent_by: Counter[str] = Counter()
     for (name, other), peer in broken_links.items():
         host, port, bus_port = addresses[other]
-        announced = views[other].config.get("cluster-announce-ip")  # a hostname is resolved for each link
+        # An announced hostname also counts as the current address, because it is resolved for each new link.
+        announced = views[other].config.get("cluster-announce-ip")
         lists_current_address = peer.port == port and peer.ip in (host, announced)
         if lists_current_address:
             continue
@@ -152,7 +157,7 @@ def new_address_meets(nodes: Mapping[str, Node], views: Views) -> tuple[Meet, ..
 
 
 def one_sided_meets(topology: Topology, views: Views, unlisted: Iterable[Pair]) -> tuple[Meet, ...]:
-    """Return one MEET for each node with missing peers, sent by one of those peers. Gossip does the rest.
+    """Return one MEET to each node that lacks peers. One of the missing peers sends it; gossip does the rest.
 
     In each pair in `unlisted`, the second node sees the first, but the first does not list the second.
     """

@@ -35,12 +35,13 @@ from clusterboot.errors import ClusterbootError, Exit, Interrupted, NodeFailed, 
 from clusterboot.events import Looked, Note
 from clusterboot.wire.ask import Asker, ask_or_raise, now
 
-# Max seconds for the last look, before the reasons are investigated.
+# Max seconds for a last look at the nodes when a run stops early.
 _LOOK_SECONDS = 0.5
-# The reasons are investigated for the rest of the grace period, but within these bounds.
+# After the deadline, the run investigates why the cluster is not Ready. The investigation may take the rest
+# of the grace period (`GRACE_SECONDS`), clamped to these bounds.
 _MIN_INVESTIGATION_SECONDS = 0.2
 _MAX_INVESTIGATION_SECONDS = 1.0
-# Max seconds to wait for nodes that an earlier version of clusterboot left lowered.
+# Max seconds that `set_marks` waits for its first look at the nodes.
 _RECORDED_SECONDS = 5.0
 # Max seconds for refreshing the key counts and memory use in a result.
 _USAGE_SECONDS = 5.0
@@ -81,7 +82,7 @@ def preview(run: Run, goal: Goal) -> UpResult:
 
 
 def _planned_boost(run: Run, goal: Goal) -> BoostReport | None:
-    """Return whether `up` would lower the timers, or why not. None means that it would not need to."""
+    """Return whether `up` would lower the timers, or why not. Returns None if there is no need to."""
     reason = boost_skip_reason(run, goal)
     if reason:
         return BoostReport(used=False, settings={}, reason=reason)
@@ -91,7 +92,10 @@ def _planned_boost(run: Run, goal: Goal) -> BoostReport | None:
 
 
 async def final_result(run: Run, goal: Goal) -> UpResult:
-    """Return the result of `up` once nothing is left to do. A node with full memory makes it Not Ready."""
+    """Return the result of `up` once nothing is left to do.
+
+    If a node's memory is full, the result says that the cluster is Not Ready.
+    """
     # Search for clones again, because moving the slots may have taken hours since the first search.
     if run.rebalance.moved.slots:
         clones = await find_clones(run.fleet, run.topology, goal.views)
@@ -105,7 +109,7 @@ async def final_result(run: Run, goal: Goal) -> UpResult:
         views = goal.views.with_views(look.views)
         verdict = with_memory_problems(result.verdict, goal.judge, views)
         result = result._replace(verdict=verdict)
-    # Refresh the key counts, because replicas may have synced since INFO was read. An empty cluster has none.
+    # Unless the cluster is empty, refresh the key counts. Replicas may have synced since INFO was read.
     if any(view.key_count for view in goal.views.values()):
         # Use only half the remaining time, so that a node that stalls now cannot make a Ready run fail.
         until = now() + min(_USAGE_SECONDS, run.deadline.remaining() / 2)
@@ -116,7 +120,10 @@ async def final_result(run: Run, goal: Goal) -> UpResult:
 
 
 async def _with_current_usage(fleet: Asker, row: NodeRow, view: View | None, until: float) -> NodeRow:
-    """Return the row with the node's current key count and memory use (None if the node does not answer)."""
+    """Return the row with the node's current key count and memory use.
+
+    If the node does not answer, these fields are None.
+    """
     if view is None or view.hides_info:
         return row
     try:
@@ -141,7 +148,8 @@ async def final_error(run: Run, error: BaseException) -> BaseException:
     if isinstance(error, TimeoutError):
         error = await _deadline_error(run)
     if run.rebalance.moved.slots and run.goal is not None:
-        # The last look is from before the slots moved, and the move has since finished the slots in flight.
+        # Look again, because the last look does not show the slots' new owners. Even a move that is stopped
+        # finishes the slots that are in flight.
         look = await look_at(run.fleet, run.names, until=now() + _LOOK_SECONDS)
         views = run.goal.views.with_views(look.views)
         run.set_goal(run.goal._replace(views=views))
@@ -211,7 +219,10 @@ async def _deadline_error(run: Run) -> OutOfTime:
 
 
 async def _refresh_verdict(run: Run) -> None:
-    """Refresh the verdict, unless the cluster is large. The last look may have been stuck on one node."""
+    """Refresh the verdict, unless the cluster is large.
+
+    The verdict may be old, because the last look may have been stuck on one node.
+    """
     if run.goal is None or len(run.names) > SMALL_CLUSTER:
         return
     look = await look_at(run.fleet, run.names, until=now() + _LOOK_SECONDS)
@@ -222,11 +233,11 @@ async def _refresh_verdict(run: Run) -> None:
 
 
 async def set_marks(fleet: Asker, recorded: Mapping[str, Settings]) -> list[str]:
-    """Set marks on the nodes that an earlier version of clusterboot left lowered.
+    """Set marks on the nodes where an earlier version of clusterboot left the timers lowered.
 
     That version kept a node's original settings in a record, and `recorded` has these records. A mark stores
-    the same values on the node itself (`nodes/borrowed`), so that any run can revert them. Returns the nodes
-    whose records are no longer needed.
+    the same values on the node itself (`nodes/borrowed`), so that any run can revert the timers. Returns the
+    nodes whose records are no longer needed.
     """
     look = await look_at(fleet, recorded, until=now() + _RECORDED_SECONDS)
     configurator = Configurator(fleet)
@@ -235,11 +246,11 @@ async def set_marks(fleet: Asker, recorded: Mapping[str, Settings]) -> list[str]
     async def set_mark(name: str, view: View) -> None:
         """Set the node's mark, and add the node to `settled` unless its record must be kept."""
         change = borrowed.mark_from_record(view, recorded[name])
-        if change is None:  # it is unknown whether the node is still lowered
+        if change is None:  # the node may or may not still be lowered, so keep its record
             return
         with suppress(NodeFailed):  # the next run tries again
             await configurator.read(name)  # detects whether the server accepts several settings per command
-            if change:  # if it is empty, nothing is lowered anymore
+            if change:  # an empty `change` means that the node is no longer lowered
                 _, rejection = await configurator.write(name, change)
                 if rejection is not None:
                     return

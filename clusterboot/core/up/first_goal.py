@@ -63,7 +63,8 @@ async def _examine_all(run: Run) -> Goal:
     NodeFailed with a problem for each node that stays unusable, and TimeoutError if a node is still loading
     at the deadline. Also raises any urgent problems (`find_urgent_problems`).
     """
-    # Let the connection and reply timeouts expire first, because their errors say more about a node.
+    # Allow some time past the deadline, so that the connection and reply timeouts expire first. Their errors
+    # say more about a node than the deadline's error does.
     until = run.deadline.end + _OVERTIME_SECONDS
     fleet = run.fleet
     recorded = run.request.recorded_settings
@@ -86,7 +87,10 @@ async def _examine_all(run: Run) -> Goal:
 
 
 async def _wait_for_all(run: Run, until: float) -> Look:
-    """Return a look in which all nodes answer. `until` limits the first look, and the deadline the rest."""
+    """Return a look in which all nodes answer.
+
+    The first look must end by `until`. Any later looks must end by the run's deadline.
+    """
     listed = run.members.listed
     # While waiting, reconnect the nodes that answer, unless this is a dry run or extra MEETs are turned off.
     rejoin = None
@@ -137,7 +141,7 @@ async def _rejoin(run: Run, views: Views) -> None:
         return
     clones = await find_clones(run.fleet, present, views)
     if clones:
-        return  # Leave clones alone. The first look reports them once the missing nodes answer.
+        return  # Leave clones alone. `_examine_all` reports them once the missing nodes answer.
     try:
         resolved = await _resolve_hosts(run, present, views)
     except NodeFailed:

@@ -1,4 +1,4 @@
-"""Follows a plan: polls until it has taken effect, and sends commands between looks to speed that up."""
+"""Follows a plan: polls until the plan has taken effect, and sends commands between looks to speed it up."""
 
 from __future__ import annotations
 
@@ -29,13 +29,13 @@ from clusterboot.wire.ask import ANSWER_SECONDS, INFO_PERSISTENCE, now
 # in a large cluster, so that the nodes get time for their own work instead of answering polls.
 _MIN_POLL_SECONDS = 0.02
 _MAX_POLL_SECONDS = 0.5
-# Seconds between extra MEETs for two nodes that list old addresses, in a large cluster. The pause is long
-# because views of a large cluster lag behind, and the two nodes have most likely connected already.
+# In a large cluster, a pair of nodes that lists an old address waits this many seconds between extra MEETs.
+# The pause is long because views of a large cluster lag behind. The two nodes have most likely connected
+# already.
 _LARGE_BACKOFF_SECONDS = 60.0
 # How many nodes of a large cluster are read in full per round while a node is joining.
 _JOIN_SAMPLE_SIZE = 32
-# Nodes are asked about slow syncs only once the run has used up this share of its time without any other
-# progress.
+# `SlowSyncs` queries the nodes only after the run has made no progress for this fraction of its timeout.
 _IDLE_FRACTION = 0.25
 
 StopReason = Literal["ready", "stuck", "changed"]
@@ -48,22 +48,23 @@ async def follow_plan(
     """Poll until a look shows a Ready cluster. After each look, let each `LookHook` act.
 
     Returns early if nothing has changed for `max_idle` seconds, if a node that was away is back, or if a live
-    node takes an unplanned role. `run.views` and `run.verdict` come from the last look. `run_hooks` are the
-    hooks that keep their state from one plan to the next.
+    node takes an unplanned role. Afterward, `run.views` and `run.verdict` come from the last look.
+    `run_hooks` are the hooks that keep their state from one plan to the next.
     """
     watch = Watch(run.fleet, goal.views, goal.judge)
     was_replica_by_node = _is_replica_by_node(watch)
     attacher = ReplicaAttacher(run, goal)
     hooks: list[LookHook] = [attacher, *run_hooks, SlowSyncs(run)]
-    # Fresh nodes have no old addresses, and no existing cluster for newcomers to join.
+    # If all nodes are fresh, no extra MEETs are needed: there are no old addresses, and no cluster to join.
     if run.topology.extra_meets and not goal.views.fresh:
         hooks.append(ExtraMeets(run, attacher, watch))
     hooks.append(Nudges(run.boost))
-    deadline = Deadline(max_idle, bounded=False)
+    idle_deadline = Deadline(max_idle, bounded=False)
     reported_phases: set[PhaseName] = set()
     while True:
         away_before = set(watch.away)
-        # While hundreds of nodes on one host are establishing links, a reply can take ten seconds.
+        # If the nodes have a high timeout, wait longer for their replies too. While hundreds of nodes on one
+        # host are establishing links, a reply can take ten seconds.
         high_timeout_seconds = run.boost.high_timeout_ms / 1000
         watch.timeout = max(ANSWER_SECONDS, high_timeout_seconds / 2)
         await watch.look(may_be_ready=not attacher.pending)
@@ -81,10 +82,10 @@ async def follow_plan(
             acted = acted or hook_acted
         # Each number must grow with progress, so the count of pending steps is negated.
         progress = (watch.verdict.links, watch.verdict.ready_count, -len(attacher.pending), watch.known_total)
-        deadline.seconds = run.boost.handshake_seconds(max_idle)
-        deadline.note_progress(*progress)
+        idle_deadline.seconds = run.boost.handshake_seconds(max_idle)
+        idle_deadline.note_progress(*progress)
         await standstill.check(progress)
-        if deadline.expired:
+        if idle_deadline.expired:
             return "stuck"
         if not acted:
             await asyncio.sleep(_pause_seconds(watch))
@@ -107,7 +108,8 @@ def _report(run: Run, watch: Watch, reported_phases: set[PhaseName], *, attachin
             if health.handshakes:
                 run.dialed[name] |= handshake_addresses(watch.views[name].peers)
     else:
-        # Not every node has been read in full yet, but each has reported how many nodes it knows.
+        # Not every node has been read in full yet, so also count the links from the nodes' own totals. Each
+        # node has reported how many nodes it knows.
         reported_links = watch.known_total - len(watch.views)  # each node also counts itself
         links = max(links, reported_links)
     shown_verdict = verdict._replace(links=min(links, verdict.total_links))
@@ -139,18 +141,18 @@ def _is_replica_by_node(watch: Watch) -> dict[str, bool]:
 
 
 def _has_role_changed(was_replica_by_node: Mapping[str, bool], watch: Watch) -> bool:
-    """Whether a node that matched the plan reports a different role, and its failover has finished.
+    """Whether a finished failover has changed the role of a node that used to match the plan.
 
     If so, a new plan is needed, because the node would reject its planned steps. The failover has to finish
-    first, because no plan can be made while two nodes claim the same slots. Slots that have merely moved do
-    not need a new plan.
+    first, because no plan can be made while two nodes claim the same slots. If only slots have moved, no new
+    plan is needed.
     """
     verdict = watch.verdict
     views = watch.views
     for name, was_replica in was_replica_by_node.items():
         health = verdict.nodes.get(name)
         if health is None or name not in health.stale:
-            continue  # it is not judged, or still matches the plan
+            continue  # the verdict omits this node, or the node still matches the plan
         if views[name].me.is_replica != was_replica:
             claim_count = sum(len(view.me.slots) for view in views.values())
             return claim_count == len(verdict.covered)  # no slot is claimed twice
@@ -161,7 +163,7 @@ class LookHook(Protocol):
     """Helps nodes find each other faster than by gossip alone."""
 
     async def after_look(self, watch: Watch) -> bool:
-        """Send any commands that are due; return whether looking again immediately may show their effect."""
+        """Send any commands that are due. Return True if an immediate next look may show their effect."""
 
 
 class ReplicaAttacher:
@@ -174,8 +176,8 @@ class ReplicaAttacher:
         self._ids = goal.judge.ids
         self._planned = {step for step in goal.plan.steps if isinstance(step, Replicate)}
         self.pending = set(self._planned)
-        # For each replica, how many nodes it did not know at the last attempt.
-        self._unknown_count: dict[str, int] = {}
+        # How many nodes each replica did not know when it was last sent REPLICATE.
+        self._unknown_count_by_replica: dict[str, int] = {}
 
     async def after_look(self, watch: Watch) -> bool:
         """Send the steps that are now likely to succeed; return whether any node accepted one."""
@@ -186,10 +188,10 @@ class ReplicaAttacher:
             new_steps = set(self._new_address_steps(watch.views)) - self._planned
             self._planned |= new_steps
             self.pending |= new_steps
-        ready = [step for step in self.pending if self._knows_primary(step, watch)]
-        ready.sort(key=lambda step: step.node)
-        refused = await actor.send(ready, watch.views)
-        answered = {step for step in ready if step.node not in actor.unreachable}
+        due = [step for step in self.pending if self._knows_primary(step, watch)]
+        due.sort(key=lambda step: step.node)
+        refused = await actor.send(due, watch.views)
+        answered = {step for step in due if step.node not in actor.unreachable}
         attached = answered - refused
         if attached:
             self.pending -= attached
@@ -205,10 +207,10 @@ class ReplicaAttacher:
     def _knows_primary(self, step: Replicate, watch: Watch) -> bool:
         """Return whether a replica knows its primary yet, and can therefore replicate it.
 
-        In a small cluster, the views show this. In a large cluster, it is guessed from how many nodes the
-        replica knows, and the server replies 'Unknown node' if REPLICATE comes too early. Sending it early is
-        worth that risk: links that open afterward carry the new role immediately, while existing links carry
-        it only with the next ping.
+        In a small cluster, the views show this. In a large cluster, the answer is a guess, based on how many
+        nodes the replica knows. If the guess is wrong, the server rejects REPLICATE with 'Unknown node'.
+        Sending REPLICATE early is worth that risk: links that open afterward carry the new role immediately,
+        while existing links carry the role only with the next ping.
         """
         view = watch.views[step.node]
         if watch.is_small:
@@ -216,12 +218,12 @@ class ReplicaAttacher:
             return peer is not None and not peer.handshake
         node_count = len(self._ids)
         unknown_now = node_count - view.known_nodes
-        unknown_before = self._unknown_count.get(step.node, node_count)
+        unknown_before = self._unknown_count_by_replica.get(step.node, node_count)
         newly_known = unknown_before - unknown_now
         is_worth_retrying = newly_known >= unknown_before / 4
         if unknown_now > 0 and not is_worth_retrying:
             return False
-        self._unknown_count[step.node] = unknown_now
+        self._unknown_count_by_replica[step.node] = unknown_now
         return True
 
 
@@ -233,13 +235,14 @@ class ExtraMeets:
         self._sent_meets = run.meets
         self._actor = run.actor
         self._attacher = attacher
-        # Nodes that joined before the last plan may not be known to all their peers yet.
+        # Keep the newcomers of earlier plans too, because some peers may not know them yet.
         run.meets.joining |= joining_nodes(watch.views)
         self._joining = run.meets.joining
-        self._any_moved = bool(new_address_meets(self._nodes, watch.views))
+        self._any_old_address = bool(new_address_meets(self._nodes, watch.views))
         self._is_one_group = False
         if self._joining:
-            # No other links are forming, so read more nodes to find those that do not know a newcomer.
+            # Read more nodes in full per round, to find the nodes that do not know a newcomer. This is
+            # affordable because only the newcomers' links are forming.
             watch.sample_at_least(_JOIN_SAMPLE_SIZE)
 
     async def after_look(self, watch: Watch) -> bool:
@@ -250,12 +253,12 @@ class ExtraMeets:
         return False
 
     def _new_address_meets(self, watch: Watch) -> list[Meet]:
-        # In a large cluster, checking every round is too expensive, so stop once no such pair is left.
-        # The next plan finds any links that are lost later.
-        if not watch.is_small and not self._any_moved:
+        # In a large cluster, stop checking once no pair needs a MEET for an old address, because a check in
+        # every round is too expensive. The next plan finds any links that are lost later.
+        if not watch.is_small and not self._any_old_address:
             return []
         meets = new_address_meets(self._nodes, watch.views)
-        self._any_moved = bool(meets)
+        self._any_old_address = bool(meets)
         if not meets:
             return []
         backoff = BACKOFF_SECONDS if watch.is_small else _LARGE_BACKOFF_SECONDS
@@ -268,13 +271,14 @@ class ExtraMeets:
         verdict = watch.verdict
         if not self._is_one_group:
             self._is_one_group = len(connected_groups(views)) == 1
-            # The planned MEETs are still forming links, and extra MEETs would abort their handshakes.
+            # Delay the extra MEETs from the peers to the newcomers. The planned MEETs are still forming
+            # links, and extra MEETs would abort those handshakes.
             pairs = []
             for name in self._joining:
                 pairs += [(peer, name) for peer in views if peer != name]
             self._sent_meets.delay_extra(pairs)
-        # On Redis, start before the planned MEETs are done, so that newcomers learn the slots sooner.
-        # Valkey is fast enough without that, and would drop links.
+        # On Redis, start the extra MEETs before the planned MEETs are done, so that newcomers learn the slots
+        # sooner. On Valkey, wait: Valkey is fast enough anyway, and early MEETs would make it drop links.
         may_start = self._is_one_group or all(view.kind == "redis" for view in views.values())
         if not may_start:
             return
@@ -285,7 +289,8 @@ class ExtraMeets:
         )
         for meet in meets:
             if not watch.is_small:
-                # In a large cluster, a peer's view may be stale, but its count of known nodes is current.
+                # Skip the MEET if the receiver only seems not to know the sender. In a large cluster, the
+                # receiver's view may be stale, but its count of known nodes is current.
                 knows_all = views[meet.peer].known_nodes >= len(self._nodes)
                 if knows_all and meet.node in verdict.nodes[meet.peer].unseen:
                     continue
@@ -302,18 +307,18 @@ class SlowSyncs:
         self._run = run
 
     async def after_look(self, watch: Watch) -> bool:
-        """Report how far the syncs of waiting replicas have got. Returns False: nothing is changed."""
+        """Report the waiting replicas' sync progress to the deadline. Returns False: this only reads."""
         deadline = self._run.deadline
         if deadline.bounded:
-            return False  # progress would not extend it
+            return False  # progress does not extend a bounded deadline
         if deadline.idle_seconds < _IDLE_FRACTION * deadline.seconds:
             return False
         for primary, replicas in waiting_replicas(watch.views).items():
-            # A sync may first wait for another save, and then counts from zero again. So the counters from
-            # before and after its start are kept under different keys.
+            # A sync may have to wait for another save to finish. When the sync starts, the counters begin at
+            # zero again. So `key` includes `sync_started`, which keeps the two sets of counters apart.
             sync_started = any(replica.info.get("master_sync_in_progress") == "1" for replica in replicas)
             for view in (watch.views[primary], *replicas):
-                with suppress(NodeFailed):  # the next look reports it
+                with suppress(NodeFailed):  # the next look reports the failed node
                     replies = await self._run.fleet.ask(view.name, INFO_PERSISTENCE)
                     fields = parse_fields(*replies)
                     loaded_bytes = to_int(fields.get("loading_loaded_bytes", ""))

@@ -1,4 +1,4 @@
-"""Warns during `up` about what only the application would notice."""
+"""Warns during `up` about problems that only the application would notice."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from clusterboot.wire.ask import now
 
 
 async def warn_about_setups(run: Run, goal: Goal) -> None:
-    """Compare the nodes' users and settings before any change, counting nodes in their planned roles."""
+    """Compare the nodes' users and settings before any change. Each node is judged in its planned role."""
     owners = {view.name for view in goal.views.primaries if view.me.slots}
     primary_of = primary_by_replica(goal.views)
     if not run.mesh_only:
         for name, place in goal.target.places.items():
-            is_planned_primary = not place.primary  # it has no primary of its own
+            is_planned_primary = not place.primary  # only a replica has a primary
             may_get_slots = run.rebalance.has_stages and is_planned_primary
             if place.slots or may_get_slots:
                 owners.add(name)
@@ -40,5 +40,8 @@ async def warn_about_access(run: Run, goal: Goal) -> None:
 
 
 def _time_limit(run: Run) -> float:
-    """Allow only half the remaining time, so that a warning cannot make a run fail."""
+    """Return the time at which a check must end.
+
+    A check gets only half the remaining time, so that looking for warnings cannot make a run fail.
+    """
     return now() + run.deadline.remaining() / 2

@@ -29,7 +29,7 @@ from clusterboot.events import Phase
 async def form(run: Run, goal: Goal) -> Goal:
     """Send the missing steps and follow them until the goal is reached.
 
-    Raises the problems that block the run, or OutOfTime once only the user can fix the remaining problems.
+    Raises the problems that block the run. Raises OutOfTime when all remaining problems need the user's help.
     """
     boost = run.boost
     skip_reason = boost_skip_reason(run, goal)
@@ -55,13 +55,14 @@ async def form(run: Run, goal: Goal) -> Goal:
             await _pin_new_replicas(run, goal)
         local_steps = [step for step in goal.plan.steps if not isinstance(step, Meet | Replicate | MoveSlots)]
         await run.actor.send(local_steps, views)
-        # In a new plan, the handshakes of earlier MEETs may still be under way, unless the run is stuck.
+        # After replanning, skip the MEETs that were sent recently, because their handshakes may still be
+        # under way. But if the run was stuck, send all MEETs.
         min_age = 0.0 if all_meets_due else boost.handshake_seconds(handshake)
         meets = run.meets.take_due_planned(goal.plan.meets, min_age)
         if meets:
             run.report(Phase("meet", _describe(meets)))
             await run.actor.send(meets, views, again=resending)
-        # Sends REPLICATE to each replica as soon as it knows its primary.
+        # `follow_plan` sends the REPLICATE steps, each as soon as the replica knows its primary.
         stop_reason = await follow_plan(run, goal, handshake, run_hooks, standstill)
         if members and stop_reason != "changed":
             await _check_clones(run, members, views)
@@ -83,8 +84,9 @@ async def form(run: Run, goal: Goal) -> Goal:
         restarted = restarted_since(views, goal.views)
         run.meets.forget(restarted)
         await boost.lower_again(restarted.values())
-        # If links are still missing, raise the low timeouts, because the nodes may be too slow for them. With
-        # all links up, the nodes may simply have just started, and reject writes for two seconds.
+        # If the run is stuck and links are still missing, raise the low timeouts, because the nodes may be
+        # too slow for such timeouts. If all links are up, leave the timeouts alone: the nodes may simply have
+        # just started, and a node rejects writes for its first two seconds.
         assert run.verdict is not None, "accept_goal has judged"
         if stuck and not run.verdict.mesh:
             relaxed_timeout = await boost.relax_timeouts()
@@ -93,10 +95,10 @@ async def form(run: Run, goal: Goal) -> Goal:
 
 
 async def _pin_new_replicas(run: Run, goal: Goal) -> None:
-    """Turn off stale reads on the nodes that the plan attaches to a shard with keys.
+    """Turn off stale reads on each node that is about to become a replica of a primary with keys.
 
-    Otherwise they would report those keys as missing until they have synced. They include drained primaries
-    without replicas. All are reverted once the cluster is Ready.
+    Otherwise the node would report those keys as missing until it has synced. This also applies to a drained
+    primary that has no replicas. The setting is reverted once the cluster is Ready.
     """
     boost_allowed = run.request.boost and run.topology.boost
     if not boost_allowed and not run.rebalance.has_stages:
@@ -106,9 +108,10 @@ async def _pin_new_replicas(run: Run, goal: Goal) -> None:
             continue
         replica = goal.views[step.node]
         primary = goal.views[step.primary]
-        # A replica that only gets its primary's new address has the right data.
+        # Skip a node that already replicates this primary. It has the right data, and its step only gives it
+        # the primary's new address.
         if primary.key_count and replica.me.primary_id != primary.id:
-            with suppress(NodeFailed):  # its return leads to a new plan
+            with suppress(NodeFailed):  # when the node is back, the run makes a new plan
                 await run.boost.borrow([step.node], stale_reads=True)
     run.warn(run.boost.warnings)
 
@@ -126,9 +129,10 @@ async def _check_clones(run: Run, members: Collection[str], planned_views: Views
 
 
 async def _check_owners(run: Run, goal: Goal) -> Goal:
-    """Return the goal to follow. Raises NodeFailed if it would assign slots that have lost their owner."""
+    """Return the goal to follow. Raises NodeFailed if its plan assigns slots that have lost their owner."""
     if ownerless_slots_problem(goal.plan.steps, run.served):
-        # Nodes are not read at the same moment, so a slot may only have been on its way to another owner.
+        # Look again before failing. Nodes are not read at the same moment, so a slot that is changing owners
+        # can seem to have none.
         await asyncio.sleep(RETRY_SECONDS)
         goal = await poll_goal(run)
         problem = ownerless_slots_problem(goal.plan.steps, run.served)

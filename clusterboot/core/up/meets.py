@@ -17,40 +17,42 @@ class SentMeets:
 
     def __init__(self) -> None:
         self.joining: frozenset[str] = frozenset()
-        self._planned_at: dict[Pair, float] = {}
-        # (time, count) of each pair's extra MEETs. They are sent less often if they do not help.
-        self._extra: dict[Pair, tuple[float, int]] = {}
+        self._planned_at_by_pair: dict[Pair, float] = {}
+        # For each pair: when its pause began, and how many extra MEETs it has had. The pause grows with that
+        # number, so that MEETs that do not help are sent less often.
+        self._backoff_by_pair: dict[Pair, tuple[float, int]] = {}
 
     def take_due_planned(self, meets: Iterable[steps.Meet], seconds: float) -> list[steps.Meet]:
-        """Return the planned MEETs whose pair has had none in the last `seconds`, and record them as sent.
+        """Return the planned MEETs that are due, and record them as sent.
 
-        Within that time, the pair's handshake may still be in progress. An extra MEET would abort it just as
-        a planned one would, so the returned pairs also start their pause between extra MEETs.
+        A MEET is due unless its pair had a planned MEET in the last `seconds`. Within that time, the pair's
+        handshake may still be in progress, and another MEET would abort it. For the same reason, this method
+        delays the extra MEETs of the returned pairs.
         """
         time = now()
         due = []
         for meet in meets:
-            sent_at = self._planned_at.get((meet.node, meet.peer))
+            sent_at = self._planned_at_by_pair.get((meet.node, meet.peer))
             if sent_at is None or time - sent_at >= seconds:
                 due.append(meet)
         pairs: list[Pair] = []
         for meet in due:
-            self._planned_at[meet.node, meet.peer] = time
+            self._planned_at_by_pair[meet.node, meet.peer] = time
             pairs += _both_directions(meet)
         self.delay_extra(pairs)
         return due
 
     def forget(self, names: Container[str]) -> None:
-        """Forget the planned MEETs of nodes that have restarted and therefore lost their handshakes."""
-        for sender, receiver in list(self._planned_at):  # a copy, because the loop deletes entries
+        """Forget the planned MEETs that these nodes sent. The nodes restarted, and lost their handshakes."""
+        for sender, receiver in list(self._planned_at_by_pair):  # a copy, because the loop deletes entries
             if sender in names:
-                del self._planned_at[sender, receiver]
+                del self._planned_at_by_pair[sender, receiver]
 
     def delayed_pairs(self, seconds: float = BACKOFF_SECONDS) -> set[Pair]:
         """Return the pairs that must still wait before their next extra MEET. `seconds` is the base pause."""
         time = now()
         delayed = set()
-        for pair, (sent_at, count) in self._extra.items():
+        for pair, (sent_at, count) in self._backoff_by_pair.items():
             if time - sent_at < backoff_seconds(seconds, count):
                 delayed.add(pair)
         return delayed
@@ -59,7 +61,7 @@ class SentMeets:
         """Delay the extra MEETs of `pairs`, because planned MEETs are already linking them."""
         time = now()
         for pair in pairs:
-            self._extra[pair] = (time, 0)  # the count of extra MEETs starts over
+            self._backoff_by_pair[pair] = (time, 0)  # the count of extra MEETs starts over
 
     def due_extra(self, meets: Iterable[steps.Meet], seconds: float = BACKOFF_SECONDS) -> list[steps.Meet]:
         """Return the extra MEETs of pairs whose pause is over."""
@@ -67,13 +69,16 @@ class SentMeets:
         return [meet for meet in meets if (meet.node, meet.peer) not in delayed]
 
     def record_extra(self, meets: Iterable[steps.Meet]) -> None:
-        """Record extra MEETs as sent. A MEET in either direction creates a new link, so both must wait."""
+        """Record extra MEETs as sent.
+
+        The pause applies to both directions of a pair, because a MEET in either direction creates a new link.
+        """
         for meet in meets:
             for pair in _both_directions(meet):
                 count = 0
-                if pair in self._extra:
-                    _, count = self._extra[pair]
-                self._extra[pair] = (now(), count + 1)
+                if pair in self._backoff_by_pair:
+                    _, count = self._backoff_by_pair[pair]
+                self._backoff_by_pair[pair] = (now(), count + 1)
 
 
 def _both_directions(meet: steps.Meet) -> list[Pair]:

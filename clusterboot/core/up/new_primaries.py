@@ -1,12 +1,14 @@
-"""Lets new primaries that will receive slots serve clients one second after joining, instead of five.
+"""Lets a new primary serve clients one second after it joins, instead of five. It receives its slots later.
 
-Once a previously isolated node learns a primary's slots, it rejects clients for its cluster-node-timeout,
-clamped to between 0.5 s and 5 s (clusterUpdateState). The server keeps comparing the elapsed time with its
-current timeout, so lowering the timeout at the last moment is enough to end the wait. The node's first
-replica also has to wait, for the node's repl-diskless-sync-delay (5 s since Redis 7.0).
+Once a previously isolated node learns a primary's slots, it rejects clients for a while. This wait is the
+node's cluster-node-timeout, clamped to between 0.5 s and 5 s (clusterUpdateState). The server keeps comparing
+the elapsed time with its current timeout, so lowering the timeout at the last moment is enough to end the
+wait. The node's first replica has a wait of its own: the node's repl-diskless-sync-delay (5 s since
+Redis 7.0).
 
-So the node's other timers are lowered while it joins, but its timeout only for the last 100 ms. This cannot
-cause a failover: the node has no keys or slots, and its vote alone is not a majority among three primaries.
+So the node's timeout is lowered only for the last 100 ms of the wait. Its other timers are lowered the whole
+time that it joins. This cannot cause a failover: the node has no keys or slots, and its vote alone is not a
+majority among three primaries.
 """
 
 from __future__ import annotations
@@ -22,7 +24,10 @@ _MIN_SERVING_PRIMARIES = 3
 
 
 def _find_new_primaries(run: Run, goal: Goal) -> list[View]:
-    """Return the new primaries; none if too few primaries are live or timers must not change."""
+    """Return the new primaries of a rebalance.
+
+    The list is empty if too few primaries are serving, or if the timers must not be changed.
+    """
     allowed = run.rebalance.has_stages and run.request.boost and run.topology.boost
     serving = [view for view in goal.views.values() if view.state_ok and view.me.slots]
     if not allowed or len(serving) < _MIN_SERVING_PRIMARIES:
@@ -50,7 +55,7 @@ class NewPrimaries:
         self._waiting_since = dict.fromkeys(lowered, now())  # the same time for each node
 
     async def after_look(self, watch: Watch) -> bool:
-        """Make one new primary serve clients now, if any has waited long enough; return whether one had."""
+        """End the wait of at most one new primary that has waited long enough. Return whether this tried."""
         if not self._waiting_since:
             return False
         views = watch.views
@@ -61,7 +66,7 @@ class NewPrimaries:
                 continue
             knows_slots = any(peer.healthy and peer.slots for peer in views[name].peers)
             if not knows_slots:
-                # Its wait has not begun, because it has not learned any primary's slots yet.
+                # Restart the clock. The node's wait begins only when it learns a primary's slots.
                 self._waiting_since[name] = watch.started_at
                 continue
             is_due = now() - since > REJOIN_SECONDS
@@ -76,7 +81,8 @@ class NewPrimaries:
     async def _end_wait(self, name: str) -> None:
         is_reverted = await self._boost.end_rejoin_delay(name)
         if not is_reverted:
-            # This node may still have the low timeout. Two such nodes could fail over a slow primary.
+            # Stop shortening the waits of all nodes. This node may still have the low timeout, and two nodes
+            # with that timeout could cause the failover of a slow primary.
             self._waiting_since.clear()
         elif name in self._waiting_since:
             self._waiting_since[name] = now()  # if it still does not serve clients, try again later

@@ -19,10 +19,10 @@ from clusterboot.core.nodes.timeouts import NUDGE_SECONDS
 from clusterboot.core.observe.watch import Watch
 from clusterboot.wire.ask import now
 
-# Nudging starts once this fraction of all pairs know each other. Until then, nudges are not needed, because
+# Nudging starts once this fraction of all node pairs know each other. Until then, no nudge is needed, because
 # each new link spreads the changes.
 _START_FRACTION = 0.9
-# It also starts when that fraction has not grown for this many seconds.
+# Nudging also starts when the number of such pairs has not grown for this many seconds.
 _STALL_SECONDS = 1.0
 # Pings in the first batch. Two cores can answer them in a fifth of a second.
 _FIRST_PINGS = 2_000
@@ -30,7 +30,7 @@ _FIRST_PINGS = 2_000
 _BUSY_SECONDS = 0.25
 # "Usual" is the fastest response time in this many recent looks.
 _RECENT_LOOKS = 5
-# Min seconds between nudges of one node. A node that is nudged sooner skips the peers that it should ping,
+# Min seconds between nudges of one node. If a node were nudged again sooner, it would not ping its peers,
 # because gossip from other nodes has just confirmed that those peers are alive.
 _COOLDOWN_SECONDS = 1.5
 
@@ -43,7 +43,7 @@ class Nudges:
         self._pings_per_batch = float(_FIRST_PINGS)
         self._nudged_at: dict[str, float] = {}
         self._answer_seconds: deque[float] = deque(maxlen=_RECENT_LOOKS)
-        self._known_pairs = 0  # the most pairs that have known each other so far
+        self._known_pairs = 0  # how many pairs know each other; the highest value so far
         self._grew_at = now()
 
     async def after_look(self, watch: Watch) -> bool:
@@ -66,10 +66,11 @@ class Nudges:
         nudged_at = now()
         for name in batch:
             self._nudged_at[name] = nudged_at
-        # A nudge ends with two round trips.
+        # A nudge ends with two round trips, so the allowed time includes them.
         round_trip_seconds = min(usual_seconds, _BUSY_SECONDS)
         allowed_seconds = NUDGE_SECONDS + _BUSY_SECONDS + 2 * round_trip_seconds
-        # A small batch that was fast says nothing about how many pings the nodes can take.
+        # If a small batch was fast, keep the batch size. Such a batch says nothing about how many pings the
+        # nodes can take.
         was_large = len(batch) * pings_per_node >= self._pings_per_batch / 2
         if batch_seconds > allowed_seconds or was_large:
             # Resize the next batch so that it takes about the allowed time.
@@ -88,9 +89,10 @@ class Nudges:
         return is_growing and self._known_pairs < _START_FRACTION * all_pairs
 
     def _due_nodes(self, watch: Watch) -> list[str]:
-        """Return the nodes to nudge, longest wait first, and replicas before primaries.
+        """Return the nodes to nudge, starting with the node that has waited longest.
 
-        Replicas come first because their roles are the most recent change, so nudging them is often enough.
+        In a tie, replicas come before primaries. The replicas' roles are the most recent change, so nudging
+        the replicas is often enough.
         """
         behind = [name for name, health in watch.verdict.nodes.items() if not health.ready]
         # A node that was never nudged has waited longest.

@@ -1,7 +1,8 @@
-"""Tracks which nodes of a rebalance have yet to save their keys, and saves them before a copy is given up.
+"""Tracks which nodes of a rebalance have yet to save their keys to disk, and makes those nodes save.
 
-A shard that has received keys saves after the last move. The nodes that `plan/keepers` names save before
-the steps that depend on them. Each node saves once, unless it receives more keys.
+If a shard has received keys, its nodes save after the last move. Some steps give up a copy of the keys.
+Before such a step, the nodes that keep the keys must save. These nodes are the keepers (`plan/keepers`). Each
+node saves once, unless it receives more keys.
 """
 
 from __future__ import annotations
@@ -28,12 +29,12 @@ from clusterboot.errors import Lasting, NodeFailed, raise_problems
 
 # Max times that saves are repeated because a node was lost or changed its role.
 _MAX_RETRIES = 5
-# Max seconds for finding the nodes with save points when a run stops early.
+# When a run stops early, it spends at most this many seconds on finding out which nodes have save points.
 _LAST_LOOK_SECONDS = 0.5
 
 
 async def save_keepers(run: Run, goal: Goal) -> Goal:
-    """Save the nodes that the plan depends on, in a run without --rebalance. Returns the next goal."""
+    """Make the plan's keepers save, in a run without --rebalance. Returns the next goal."""
     saves = PendingSaves(run)
     while work := saves.work_before(goal.plan.steps, goal.views):
         goal = await work(goal)
@@ -46,8 +47,10 @@ class PendingSaves:
     def __init__(self, run: Run) -> None:
         self._run = run
         self._saver = Saver(run.fleet, run.report, run.warn)
+        # All nodes that have received keys, whether from a move or by syncing with a new primary.
         self._receivers: set[str] = set()
-        # The nodes that have received keys which no other shard has, as they were at that time.
+        # The receivers whose keys came from a move, so that no other shard has those keys. Each view is from
+        # the time of the move.
         self._targets: dict[str, View] = {}
         self._moves: set[tuple[str, str]] = set()  # source and target
         self._retries = 0
@@ -64,7 +67,7 @@ class PendingSaves:
             self.note_received(name)
 
     def note_received(self, name: str) -> None:
-        """Record that a node gets keys which are not on its disk."""
+        """Record that a node receives keys, and therefore has to save."""
         self._receivers.add(name)
         self._saver.done.discard(name)
 
@@ -74,31 +77,38 @@ class PendingSaves:
         return {source for source, _ in self._moves}
 
     def work_before(self, steps: Sequence[Step], views: Views) -> Work | None:
-        """Return the work that saves the nodes which `steps` depend on, or None if there are none."""
+        """Return the work that makes the keepers for `steps` save, or None if no keeper has to."""
         names = keepers(steps, views)
         if not self._unsaved(names, views):
             return None
-        # A keeper may be a source whose file is the only one with moved keys, so the targets save first.
+        # Include the receivers, so that they can save first. A keeper may be the source of a move, and its
+        # old file may be the only file that has the moved keys.
         return self.work_for(names | self._receivers, views)
 
     def work_after_moves(self, views: Views) -> Work | None:
-        """Return the work that saves the nodes which have received keys, or None if they have saved."""
+        """Return the work that makes all receivers of keys save, or None if they have saved."""
         return self.work_for(self._receivers, views)
 
     def work_for(self, names: Collection[str], views: Views) -> Work | None:
-        """Return the work that saves these nodes, or None if they have saved."""
+        """Return the work that makes these nodes save, or None if they have saved."""
         if not self._unsaved(names, views):
             return None
         return partial(self._save_and_look, names)
 
     def _unsaved(self, names: Collection[str], views: Views) -> list[View]:
-        """Return those of the nodes that stay in the cluster, have their shard's keys, and have not saved."""
+        """Return the nodes in `names` that have yet to save.
+
+        A node is left out if it is leaving the cluster, or if it does not have its shard's keys.
+        """
         skipped = self._saver.done | self._run.topology.leaving
         candidates = views.only(names)
         return [view for name, view in candidates.items() if view.in_sync and name not in skipped]
 
     async def _save_and_look(self, names: Collection[str], goal: Goal) -> Goal:
-        """Save the nodes. If one is lost, wait for it, and leave the rest to the next call."""
+        """Make the nodes save, and return the next goal.
+
+        If a node is lost, this waits for that node and leaves the remaining saves to the next call.
+        """
         self.check_targets(goal.views)
         try:
             any_has_files = await self._save(names, goal.views)
@@ -115,7 +125,10 @@ class PendingSaves:
         return await poll_goal(self._run)
 
     async def _save(self, names: Collection[str], views: Views) -> bool:
-        """Save those of the nodes that have yet to, and return whether any has files. Raises NodeFailed."""
+        """Make the unsaved nodes in `names` save. Return whether any of them keeps files on disk.
+
+        Raises NodeFailed.
+        """
         rebalance = self._run.rebalance
         disks = await self._saver.read_disks(self._unsaved(names, views))
         if not disks:
@@ -131,17 +144,24 @@ class PendingSaves:
         return True
 
     def _first_to_save(self, names: Collection[str], views: Views) -> list[str]:
-        """Return the nodes that save first. A source waits for its targets, as its save drops moved keys."""
+        """Return the nodes in `names` that may save now.
+
+        A source's shard waits until the source's targets have saved, because a save drops the moved keys from
+        that shard's files.
+        """
         waiting: set[str] = set()
         for source, target in self._moves:
             if target in names and source in views:
                 waiting |= views.shard_of(views[source])
         first = [name for name in names if name not in waiting]
-        # If keys have moved in a circle, all nodes would wait for each other.
+        # If keys have moved in a circle, all nodes would wait for each other. Then let all of them save.
         return first or list(names)
 
     def check_targets(self, views: Views) -> None:
-        """Raise NodeFailed if a target has lost the moved keys in a restart. The sources' files must stay."""
+        """Raise NodeFailed if a target has lost the moved keys in a restart.
+
+        In that case, the sources' files must not be overwritten, because they may still have those keys.
+        """
         problems = []
         for name, view in self._targets.items():
             if name not in self._saver.done and restarted_from_dump(view, views):
@@ -168,7 +188,7 @@ class PendingSaves:
             self._run.warn([stopped_early_warning(sorted(unsaved))])
 
     async def _needs_warning(self, target: View) -> bool:
-        """Return whether a target has keys to save, and the run's error does not already name it."""
+        """Return whether a target has keys to save. Returns False if the run's error names that target."""
         try:
             async with asyncio.timeout(_LAST_LOOK_SECONDS):
                 disk = await read_persistence(self._run.fleet, target)

@@ -35,7 +35,7 @@ async def check_before_changes(run: Run, goal: Goal) -> None:
     has_moves = any(isinstance(step, MoveSlots) for step in steps)
     if run.dry_run and not has_moves:
         # In a dry run, missing permissions are only warnings, so that a read-only user still gets the plan.
-        # Plans with moves are the exception, because moves have to be measured.
+        # A plan with moves is the exception, because even a dry run has to measure the moves.
         run.warn(_one_warning_per_user(lacking))
     else:
         problems += lacking
@@ -50,7 +50,7 @@ async def check_before_changes(run: Run, goal: Goal) -> None:
 def _one_warning_per_user(lacking: Iterable[Problem]) -> list[Problem]:
     """Return missing permissions as warnings. One per user is enough, because its hint covers all nodes.
 
-    Each user's first problem is kept, and takes the position of that user's last problem.
+    Each user's first problem is kept. The result is ordered by where each user's last problem appeared.
     """
     first_by_advice: dict[str, Problem] = {}
     last_position = {}
@@ -63,9 +63,11 @@ def _one_warning_per_user(lacking: Iterable[Problem]) -> list[Problem]:
 
 
 async def check_other_run(run: Run, goal: Goal) -> None:
-    """Report another active run before its unfinished work is reported as a set of problems.
+    """Report another active run, if there is one.
 
-    A dry run of a rebalance is refused, as the real run would be when it tries to lock the cluster.
+    Call this before reporting the goal's problems, because they may only be that run's unfinished work. If
+    this run is a dry run of a rebalance, it is refused. The real run would be refused too, when it tries to
+    lock the cluster.
     """
     if not run.rebalance.has_work(goal):
         pending = (*run.members.leaving.pending_warnings(), *borrowed_setting_warnings(goal.views))
@@ -77,7 +79,7 @@ async def check_other_run(run: Run, goal: Goal) -> None:
 
 
 async def warn_of_other_run(run: Run, problems: Collection[Problem]) -> None:
-    """If another active run may have caused `problems`, say so, and give no advice about its work."""
+    """Warn if another active run may have caused `problems`. Later warnings omit advice about its work."""
     holds_lock = run.lock is not None
     if holds_lock:
         return

@@ -1,9 +1,11 @@
 """Gets new replicas listed in CLUSTER SLOTS, where clients look for them. Ready does not depend on this.
 
-Since Redis 7.0, a node omits a replica until it has heard that the replica's offset is above 0, and CLUSTER
-SHARDS calls that replica "loading" (isReplicaAvailable). Without writes, the offset stays 0 until the primary
-pings its replicas, which it does every 10 s. A WAIT that blocks advances the offset without a write, because
-the primary asks its replicas for an acknowledgment. The other nodes hear of it with their next ping.
+Since Redis 7.0, a node omits a replica from CLUSTER SLOTS until the node has heard that the replica's offset
+is above 0. Until then, CLUSTER SHARDS calls that replica "loading" (isReplicaAvailable). Without writes, the
+offset stays 0 until the primary pings its replicas, which it does every 10 s.
+
+A blocking WAIT advances the offset without a write, because the primary asks its replicas for an
+acknowledgment. The other nodes learn the new offset with their next ping.
 """
 
 from __future__ import annotations
@@ -28,23 +30,25 @@ from clusterboot.wire.replies import Command, Rejected, Reply
 _WAIT: Command = ("WAIT", "9999", "1")
 _CLUSTER_SLOTS: Command = ("CLUSTER", "SLOTS")
 _POLL_SECONDS = 0.02
-# With lowered timers, this many nodes ping each other every 0.2 s, unless they are busy.
+# With lowered timers, the nodes of a cluster up to this size ping each other every 0.2 s, unless busy.
 _FEW_NODES = 16
-# Max seconds to wait for the pings of such nodes.
+# Max seconds to wait for the pings in such a cluster.
 _BOOSTED_SECONDS = 1.5
-# On Redis 7.0, the offset is often a second late (see `_advance`), which is not worth the wait.
+# The shorter limit before Redis 7.2. On Redis 7.0, the offset often arrives a second late (see `_advance`),
+# and that is not worth waiting for.
 _OLD_REDIS_SECONDS = 0.15
-# With default timers, nodes ping each other about every 7.5 s.
+# The limit if clusterboot runs the servers itself. With default timers, nodes ping each other about every
+# 7.5 s.
 _LOCAL_SECONDS = 10.0
 
 
 class ReplicaListing:
-    """Advances offsets while the cluster forms, so that the pings that spread the roles also carry them."""
+    """Advances the offsets while the cluster forms, so that the same pings spread both roles and offsets."""
 
     def __init__(self, run: Run, goal: Goal) -> None:
         self._run = run
         self._planned_primaries = {step.primary for step in goal.plan.steps if isinstance(step, Replicate)}
-        # The primaries that were sent WAIT before their first replica connected, and after that.
+        # The primaries that were sent WAIT: before their first replica connected, and after it connected.
         self._sent_without_replica: set[str] = set()
         self._sent_with_replica: set[str] = set()
         self._done = run.mesh_only  # such a run attaches no replicas
@@ -57,8 +61,9 @@ class ReplicaListing:
     async def _advance(self, views: Iterable[View]) -> bool:
         """Send WAIT before a primary's first replica connects, and again afterward if that had no effect.
 
-        The first attempt puts the offset into the snapshot, but does nothing on Redis 7.0. The second one may
-        reach the replica a second late, because after a sync the stream waits for an acknowledgment.
+        With the first WAIT, the replica gets the new offset in its snapshot. But that WAIT does nothing on
+        Redis 7.0. The offset from the later WAIT may reach the replica one second late, because after a sync
+        the replication stream waits for the replica's acknowledgment.
         """
         with_replica = set()
         awaiting_replica = set()
@@ -76,7 +81,7 @@ class ReplicaListing:
             return False
         self._sent_without_replica |= first_attempts
         self._sent_with_replica |= second_attempts
-        # The next look reports the nodes that do not answer.
+        # Ignore the nodes that do not answer, because the next look reports them.
         replies, _ = await ask_all(due, lambda name: self._ask(name, _WAIT))
         # If a node rejects WAIT, stop trying.
         self._done = any(isinstance(reply, Rejected) for reply in replies.values())
@@ -98,14 +103,17 @@ class ReplicaListing:
         failed = False
 
         async def is_pending() -> bool:
-            """Ask the nodes that are `behind` again. Sets `failed`, which must outlast a timeout."""
+            """Ask the nodes in `behind` again, and return whether to keep polling.
+
+            A failure is stored in `failed`, so that it is still known after a timeout.
+            """
             nonlocal behind, failed
             replies, away = await ask_all(behind, lambda name: self._ask(name, _CLUSTER_SLOTS))
             behind = [name for name, reply in replies.items() if _omits_any(reply, replica_ids)]
             failed = bool(away)
             return bool(behind) and not failed
 
-        # Even if there is no wait, advancing the offsets needs some time.
+        # Even when this does not wait for pings, allow some time for advancing the offsets.
         wanted_seconds = _BOOSTED_SECONDS if wait_seconds is None else wait_seconds
         # Leave time for the rest of the run.
         limit = min(wanted_seconds, run.deadline.remaining() / 2)
@@ -123,15 +131,16 @@ class ReplicaListing:
         return not failed
 
     async def _wait_for_stream(self, primary: View) -> None:
-        """Wait until replicas whose offset came with their snapshot also get the writes after it.
+        """Wait until the replicas of `primary` receive its replication stream.
 
-        After a diskless sync, the stream can start a second late. A crash in that second would lose every
-        write since the run ended.
+        A replica that got its offset with the snapshot may be listed before its stream starts. After a
+        diskless sync, the stream can start one second late. If the primary crashed in that second, every
+        write since the end of the run would be lost.
         """
         fleet = self._run.fleet
         views = self._run.views
         replicas = [name for name, view in views.items() if view.me.primary_id == primary.id]
-        with suppress(NodeFailed):  # the cluster was Ready a moment ago
+        with suppress(NodeFailed):  # ignore a failure, because the cluster was Ready a moment ago
             _, info = await fleet.ask(primary.name, _WAIT, INFO_REPLICATION)
             primary_offset = to_int(parse_fields(info).get("master_repl_offset", ""))
 
@@ -143,7 +152,7 @@ class ReplicaListing:
             await poll_while(is_behind, pause=_POLL_SECONDS)
 
     def _wait_seconds(self, *, boosted: bool) -> float | None:
-        """Return how long to wait for the nodes' pings at most, or None if they would take too long."""
+        """Return the max seconds to wait for the nodes' pings, or None if the pings would take too long."""
         count = len(self._run.views)
         if self._run.request.local and not high_timeout(count):  # with a high timeout, pings take minutes
             return _LOCAL_SECONDS
@@ -160,7 +169,8 @@ def _has_replica(view: View) -> bool:
 def _needs_offset(view: View) -> bool:
     if view.version.major < 7 or view.me.is_replica:
         return False
-    # A promoted replica's unchanged offset proves that it has had no writes (`moves/conflicting_values`).
+    # Leave the offset of a promoted replica alone. `moves/conflicting_values` uses an unchanged offset as
+    # proof that the node has had no writes.
     if was_promoted(view):
         return False
     return view.info.get("master_repl_offset") == "0"

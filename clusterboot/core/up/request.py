@@ -23,8 +23,9 @@ if TYPE_CHECKING:
 class StopCommand(NamedTuple):
     """The user's command that stops a retired server.
 
-    `argv` returns its words for a node, and `shown` the same as a line without passwords. `run` runs such
-    words for at most the given seconds, and returns the exit status, or None if the time ran out.
+    `argv` returns the command's arguments for a node. `shown` returns the same command as one line, without
+    passwords. `run` takes the arguments and a time limit in seconds, and runs the command. It returns the
+    exit status, or None if the time ran out.
     """
 
     argv: Callable[[Node], Sequence[str]]
@@ -37,8 +38,9 @@ class UpRequest:
     """The parameters of an `up` run.
 
     `wait`: max seconds to wait for nodes that are not usable yet. The wait never extends past `deadline`.
-    `helper`: the process that reverts settings if this run is killed. Without it, the next run does.
-    `local`: clusterboot runs the servers, and waits longer for them to list their replicas for clients.
+    `helper`: the process that reverts settings if this run is killed. Without it, the next run reverts them.
+    `local`: clusterboot runs the servers itself. The run then waits longer for CLUSTER SLOTS to list the
+        replicas.
     `take_over`: the nodes that the user declared permanently lost.
     `warnings`: warnings to report before anything else.
     `save_value`: saves a key's conflicting value to a file before the value is deleted.
@@ -46,7 +48,8 @@ class UpRequest:
     `recorded_settings`: the original settings of nodes that an earlier version of clusterboot left lowered
         (`borrowed.with_marks`). A dry run warns about these nodes.
     `lock`: the cluster's lock, if the caller has already acquired it.
-    `served`: the slots that the caller has seen with an owner. The run fails rather than assign them.
+    `served`: the slots that had an owner when the caller looked. If such a slot has lost its owner, the run
+        fails instead of assigning the slot.
     """
 
     topology: Topology

@@ -49,8 +49,8 @@ class NoRebalance:
 
     `has_stages`: the goal includes the stages, which move slots.
     `gone`: the IDs of the nodes that the user declared permanently lost.
-    `taken_over`: the state of the cluster after replicas have replaced those nodes.
-    `takeover_forecast`: in a dry run, the outcome of replacing them and of the stages that follow.
+    `taken_over`: the state of the cluster after replicas have replaced the lost nodes.
+    `takeover_forecast`: in a dry run, the expected outcome of that takeover and the stages after it.
     `contents`: what each slot contains, once that is known.
     `planned_moves`: the most recently measured moves.
     `unfinished`: during a stage, the problem that describes the remaining work.
@@ -84,7 +84,10 @@ class NoRebalance:
         return warnings
 
     def gets_slots_back(self, view: View, lost: Mapping[str, int]) -> bool:
-        """Return whether a node first gets the unassigned slots of its keys. `lost`: see `count_unserved`."""
+        """Return whether the run will first give a node the unassigned slots in which that node has keys.
+
+        `lost` is the result of `count_unserved`.
+        """
         return False
 
     async def take_over_goal(self) -> Goal | None:
@@ -95,7 +98,10 @@ class NoRebalance:
         """Finish interrupted moves even though some members are away."""
 
     async def count_unserved(self, goal: Goal) -> Mapping[str, int]:
-        """Return the number of keys that clients cannot reach, for each primary that may delete such keys."""
+        """Count the keys that clients cannot reach, by primary.
+
+        This checks only the primaries that may delete their keys in slots that they do not own.
+        """
         deleting = (view for view in goal.views.primaries if view.deletes_unowned_keys and not view.copy_of)
         return await count_unserved_keys(self._run.fleet, deleting)
 
@@ -132,9 +138,10 @@ class NoRebalance:
 
 
 class Run:
-    """The state of a run. `views`, `away` and `verdict` come from the last look, `goal` from the last plan.
+    """The state of a run.
 
-    `members` holds the topology, including retiring members.
+    `views`, `away` and `verdict` come from the last look. `goal` comes from the last plan. `members` holds
+    the topology, including retiring members.
     """
 
     def __init__(self, request: UpRequest, *, dry_run: bool = False) -> None:
@@ -148,7 +155,8 @@ class Run:
         self.boost = Boost(request.fleet, self.names, request.helper)
         self.actor = Actor(request.fleet, self.report)
         self.meets = SentMeets()
-        self.dialed: defaultdict[str, set[Endpoint]] = defaultdict(set)  # client addresses, by node
+        # For each node, the client addresses of the peers that it was seen in a handshake with.
+        self.dialed: defaultdict[str, set[Endpoint]] = defaultdict(set)
         self.first_syncs: dict[str, int] = {}  # each node's sync_full at the start
         self.views = Views()
         self.away: Mapping[str, Problem] = {}
@@ -193,7 +201,7 @@ class Run:
         self.request.report(event)
 
     async def acquire_lock(self, views: Views) -> bool:
-        """Lock the cluster, unless it is already locked; return whether this had to wait for another run."""
+        """Lock the cluster, unless this run has the lock. Return whether it had to wait for another run."""
         if self.lock is not None:
             return False
         leaving = views.keys() - set(self.members.listed.names)
@@ -218,7 +226,10 @@ class Run:
 
 
 async def look_again(run: Run) -> Views:
-    """Poll until all nodes answer in the same look, which waits out restarts. The caller limits the time."""
+    """Poll until all nodes answer in the same look.
+
+    If a node is restarting, this waits until the node is back. The caller limits the time.
+    """
     assert run.goal is not None, "there was a first look"
     while True:
         listed = run.members.listed
@@ -227,7 +238,7 @@ async def look_again(run: Run) -> Views:
             already_away = run.members.away
             gone = run.rebalance.gone
             members, views = await find_members(run.fleet, listed, look.views, away=already_away, gone=gone)
-            # Wait for a retiring member that has just stopped answering, as for any other node.
+            # If a retiring member has just stopped answering, wait for it like any other node.
             newly_away = members.away - already_away
             if not newly_away:
                 run.members = members
@@ -269,7 +280,7 @@ def accept_goal(run: Run, goal: Goal, *, stuck: bool = False) -> Goal:
     is_first = run.goal is None
     if is_first:
         run.warn((*unmarked_setting_warnings(views), *leaving.warnings))
-        # Warn only once, because memory use fluctuates.
+        # Check the memory only in the first goal. Memory use fluctuates, so later checks would warn again.
         run.rebalance.suggest(uneven_memory_warnings(run.topology, views))
     earlier_ids = run.goal.judge.ids if run.goal is not None else {}
     expected_ids = {
@@ -280,7 +291,7 @@ def accept_goal(run: Run, goal: Goal, *, stuck: bool = False) -> Goal:
         warn_about_redundancy(run, run.topology, forecast_for(run, goal))
     warnings = run.rebalance.unfixed(goal.warnings)
     if any(problem.kind is Kind.FEW_PRIMARIES for problem in run.given_up):
-        # The run has its own warning about that.
+        # Drop the goal's warning about too few primaries, because `run.given_up` already has one.
         warnings = [problem for problem in warnings if problem.kind is not Kind.FEW_PRIMARIES]
     run.warn(warnings)
     if leaving.leavers:
@@ -322,7 +333,10 @@ def forecast_for(run: Run, goal: Goal) -> Forecast:
 
 
 def warn_about_redundancy(run: Run, topology: Topology, forecast: Forecast) -> None:
-    """Say what the run gives up while the user can still stop it. A dry run says so only in its result."""
+    """Warn about the redundancy that the run will give up, while the user can still stop the run.
+
+    A dry run has these warnings only in its result.
+    """
     from clusterboot.core.goal.redundancy import redundancy_warnings
 
     run.given_up = tuple(redundancy_warnings(topology, forecast))
@@ -331,10 +345,11 @@ def warn_about_redundancy(run: Run, topology: Topology, forecast: Forecast) -> N
 
 
 async def adopt_lowered(run: Run, seconds: float | None = _OTHER_RUNS_SECONDS) -> None:
-    """Record the nodes that a killed run left lowered, so that this run reverts them.
+    """Record the nodes where a killed run left the timers lowered, so that this run reverts those timers.
 
     If another run is active, the lowered settings are in use and must not be reverted. If the check for
-    active runs takes longer than `seconds`, reverting is left to the next run. None sets no limit.
+    active runs takes longer than `seconds`, reverting is left to the next run. If `seconds` is None, the
+    check has no limit of its own.
     """
     if lowered_nodes(run.views) and not run.dry_run:
         with suppress(NodeFailed, TimeoutError):
