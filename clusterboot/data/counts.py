@@ -1,4 +1,4 @@
-"""Compares key counts: a server's with what was read from it, and a replica's with its primary's."""
+"""Checks key counts: whether all keys of a server were read, and whether a replica has its primary's keys."""
 
 from __future__ import annotations
 
@@ -22,9 +22,11 @@ from clusterboot.wire.ask import (
     poll_while,
 )
 
-# A hash is deleted when its last field expires. Redis and Valkey count such fields under different names.
+# Expired fields count too, because a hash is deleted when its last field expires. Redis and Valkey have
+# different names for the counter of expired fields.
 EXPIRY_COUNTERS = ("expired_keys", "expired_subkeys", "expired_fields")
-# A replica that evicts a key, or rejects a command from its primary, still advances its offset.
+# These counters grow when a replica evicts a key or rejects a command from its primary. The replica's offset
+# does not show such drift, because the offset still advances.
 DRIFT_COUNTERS = ("evicted_keys", "unexpected_error_replies")
 _EXPIRING = re.compile(r"(?:expires|subexpiry|keys_with_volatile_items)=(\d{1,19})")
 _FLUSH_CALLS = re.compile(r"cmdstat_(?:flushall|flushdb|sflush|cluster\|flushslot):calls=(\d{1,19})")
@@ -36,7 +38,10 @@ _MAX_COMPARISONS = 20
 
 
 def increase(before: View, after: View, *counters: str) -> int:
-    """Return how much these INFO counters have grown together. CONFIG RESETSTAT restarts them at 0."""
+    """Return the total growth of these INFO counters.
+
+    If a counter has dropped, CONFIG RESETSTAT has restarted it at 0, so its new value counts as its growth.
+    """
     total = 0
     for name in counters:
         old = to_int(before.info.get(name, ""))
@@ -47,7 +52,7 @@ def increase(before: View, after: View, *counters: str) -> int:
 
 
 def expiring_keys(view: View) -> int:
-    """Return at most how many of a server's keys have a TTL, or fields with one."""
+    """Return an upper bound on how many of a server's keys have a TTL or contain a field with a TTL."""
     keyspace_text = " ".join(view.info.get(f"db{number}", "") for number in view.databases)
     return sum(int(count) for count in _EXPIRING.findall(keyspace_text))
 
@@ -71,7 +76,8 @@ async def count_flushes(fleet: Asker, views: Iterable[View]) -> dict[str, int]:
     names = [view.name for view in views]
 
     async def is_flushing() -> bool:
-        # Since Redis 7.4, a flush blocks its client while the memory is freed, and is counted only afterward.
+        # Since Redis 7.4, a flush blocks its client while the memory is freed. The server counts the flush
+        # only afterward, so wait for a running flush before reading the counts.
         replies = await ask_each(fleet, names, ("INFO",))
         for reply in replies.values():
             info = parse_fields(reply)
@@ -91,8 +97,10 @@ async def count_flushes(fleet: Asker, views: Iterable[View]) -> dict[str, int]:
 async def check_replica_keys(session: Session, primary: View, replica: View) -> bool:
     """Return whether a replica is known to have as many keys as its primary. Warn if it has fewer.
 
-    Only counts at the same offset are exact. While clients write, a replica that has never evicted a key
-    passes if its count is between its primary's counts at an earlier and a later offset.
+    Two key counts can be compared exactly only if they were read at the same replication offset. While
+    clients write, that may never happen. So the primary is read both before and after the replica. The
+    replica also passes if its count lies within the range of the primary's counts, and it has never evicted a
+    key.
     """
     fleet = session.fleet
     with suppress(NodeFailed):

@@ -21,8 +21,8 @@ from clusterboot.wire.ask import now
 _MAX_REJECTIONS_SHOWN = 5
 # Investigate the reasons after this many seconds without any change.
 _IDLE_SECONDS = 2.0
-# Each later wait is this many times as long, because an investigation takes a second, during which the run
-# does nothing else.
+# The wait before each further investigation grows by this factor. An investigation takes a second, and the
+# run does nothing else in that time.
 _BACKOFF_FACTOR = 1.5
 _MAX_PAUSE_SECONDS = 10.0
 
@@ -65,7 +65,7 @@ def out_of_time_error(run: Run, problems: Sequence[Problem]) -> OutOfTime:
     served_text = served_suffix(served)
     all_problems = [*step_failures(run), *problems]
     reasons = list(dict.fromkeys(all_problems))  # without repeats, in order
-    # The time is infinite if any reason may still clear.
+    # `seconds_to_confirm_all` returns infinity if any reason may still clear on its own.
     permanent = seconds_to_confirm_all(reasons) < inf
     headline = headline_problem(run, served_text, permanent=permanent)
     return OutOfTime(headline, *reasons)
@@ -93,10 +93,10 @@ def headline_problem(run: Run, served_text: str = "", *, permanent: bool = False
         message = f"not {goal} within {limit}{served}."
     if not permanent:
         hint = "rerun the same command to resume; use --timeout to allow more time"
-    elif run.request.wait:  # as in `roll`, which always waits and has no --wait
+    elif run.request.wait:  # also true for `roll`, which always waits and has no --wait
         hint = "fix the cause, then rerun the same command"
     else:
-        hint = None  # the remedy of the cause comes first
+        hint = None  # the user should first follow the hints of the other problems
     return not_ready("out-of-time", message, hint=hint)
 
 
@@ -115,22 +115,22 @@ def step_failures(run: Run) -> list[Problem]:
 
 
 class Standstill:
-    """Stops a run that no longer makes progress, however often it has replanned."""
+    """Stops a run that no longer makes progress. Making a new plan does not count as progress."""
 
     def __init__(self, run: Run, handshake: float) -> None:
         """Start the clock. A lost MEET is resent after `handshake` seconds at the earliest."""
         self._run = run
         self._min_handshake_seconds = handshake
         self._idle_clock = Deadline(bounded=False, long_pause=LONG_PAUSE_SECONDS)
-        self._min_idle = _IDLE_SECONDS
-        self._pause = _IDLE_SECONDS
+        self._min_idle = _IDLE_SECONDS  # the idle time after which the next investigation is due
+        self._pause = _IDLE_SECONDS  # the pause between investigations while a problem may still clear
         self._next_check_at = 0.0
 
     async def check(self, progress: tuple[float, ...]) -> None:
         """Raise OutOfTime once all remaining problems need the user to fix them.
 
-        `progress` has numbers that grow as the run progresses. With --wait the run continues, because the
-        user may be fixing the cause.
+        With --wait, this never raises OutOfTime, because the user may be fixing the cause. `progress` has
+        numbers that grow as the run progresses.
         """
         self._idle_clock.note_progress(*progress)
         idle = self._idle_clock.idle_seconds

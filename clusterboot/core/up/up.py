@@ -3,12 +3,12 @@
     look        at all nodes once they answer, and refuse anything unsafe before making any change
     take over*  promote the replicas of permanently lost primaries (--take-over)
     begin*      acquire the cluster lock, so that no other run moves slots, and finish interrupted moves
-    save        the nodes that keep the keys, before any step that gives up another copy
+    save        before a step gives up a copy of the keys, make the nodes that keep those keys save to disk
     form        briefly lower the timers on new nodes, so that they find each other sooner; send the missing
                 steps, such as MEET, and track them until the cluster is Ready
     revert      set the timers back to their original values
     stages*     fail over, reassign replicas, move slots with their keys, and remove retiring nodes; if a node
-                crashes along the way, wait until it returns or its replica takes over
+                crashes along the way, wait until the node returns or its replica takes over
 
     * only with --rebalance, on a live cluster
 
@@ -48,7 +48,8 @@ async def up(request: UpRequest, stages: type[NoRebalance] = NoRebalance) -> UpR
     async with start_run(request, stages) as run:
         goal = await first_goal(run)
         if not run.rebalance.has_stages and keepers(goal.plan.steps, goal.views):
-            # An unfinished rebalance has drained a primary, whose files may be the only ones with the keys.
+            # An unfinished rebalance has drained a primary, and the moved keys may be on disk only in that
+            # primary's files. So the nodes that now have the keys must save before those files are replaced.
             from clusterboot.core.up.pending_saves import save_keepers
 
             goal = await save_keepers(run, goal)
@@ -73,9 +74,10 @@ async def start_run(
 ) -> AsyncIterator[Run]:
     """Start a run and clean up after it: revert the nodes' timers, then release the lock.
 
-    If the run stops early, this raises Refused if something is unsafe, NodeFailed if a node is unreachable or
-    rejects a step, OutOfTime at the deadline, or Interrupted after a signal. The error lists every reason and
-    any timers that are left for the next run to revert. Its `partial_result` holds the completed steps.
+    A run that stops early raises one of these errors: Refused if something is unsafe, NodeFailed if a node is
+    unreachable or rejects a step, OutOfTime at the deadline, or Interrupted after a signal. The error lists
+    every reason, and any timers that the next run has to revert. The error's `partial_result` holds the
+    completed steps.
     """
     run = Run(request, dry_run=dry_run)
     run.rebalance = stages(run)

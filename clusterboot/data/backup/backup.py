@@ -1,7 +1,7 @@
 """An overview of `backup`.
 
     look     at all nodes: every slot must have one owner that answers, and no slot may be moving
-    choose   a replica that has caught up and has all keys for each shard, or its primary if there is none
+    choose   one node per shard: a replica that has caught up and has all keys, or else the shard's primary
     receive  all shards' RDB files in parallel; once every chosen node has forked, check the slots again
     finish   add the topology and the manifest, and give the files their final names
 
@@ -61,14 +61,15 @@ async def backup(session: Session, directory: NewBackup) -> BackupResult:
 async def _confirm_slots(session: Session, snapshots: Sequence[Snapshot], before: Views) -> None:
     """Wait until every chosen node has forked to write its RDB file, then raise Refused if slots have moved.
 
-    The keys of a slot that moved between two forks might not be in any file.
+    If a slot moved after one node forked but before another did, its keys might not be in any file.
     """
     for snapshot in snapshots:
         await snapshot.forked.wait()
     after = await look_at_shards(session)
     await refuse_moving_slots(session.fleet, after)
-    # Compare by shard: a failover moves no keys, but handing all slots to another primary does.
-    # A shard goes by the ID of the primary that it had before. A node that was unknown then has none.
+    # Compare the slots by shard, not by node. A failover moves no keys, but handing all slots to another
+    # primary does. A shard is identified by the ID of its primary in `before`. If a node is not in `before`,
+    # its shard is None, so the comparison fails.
     shard_by_node_id = {view.id: view.me.primary_id or view.id for view in before.values()}
     slots_before = {view.id: view.me.slots for view in slot_owners(before)}
     slots_after = {shard_by_node_id.get(view.id): view.me.slots for view in slot_owners(after)}

@@ -17,7 +17,7 @@ _PARTIAL_SUFFIX = ".partial"
 
 
 class PartialFile:
-    """A new file that only its owner can read. `header` holds its first bytes."""
+    """A new file that only its owner can read. `header` holds the file's first bytes."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -88,7 +88,8 @@ class NewBackup:
         except BlockingIOError:
             raise self._exists_error("is being written by another run") from None
         except OSError:
-            # Some network file systems have no locks, so partial files may belong to a run in progress.
+            # Some network file systems have no locks. Continue without a lock, but do not delete partial
+            # files, because they may belong to a run in progress.
             locked = False
         paths = list(self.directory.iterdir())
         are_leftovers = locked and all(_is_partial(path.name) for path in paths)
@@ -118,7 +119,8 @@ class NewBackup:
         with _explain_write_errors(self.directory):
             for file in self._files:
                 file.partial_path.rename(file.path)
-                # After a power failure, the manifest must never exist without the other files.
+                # Sync after every rename, so that the renames reach the disk in order. After a power failure,
+                # the manifest must never exist without the other files.
                 _sync_directory(self.directory)
             for path in self._new_directories:
                 _sync_directory(path.parent)
@@ -142,7 +144,7 @@ class NewBackup:
 
 
 def _is_partial(name: str) -> bool:
-    """Return whether `name` is that of a partial file left by `backup`."""
+    """Return whether `backup` uses this name for a partial file."""
     if not name.endswith(_PARTIAL_SUFFIX):
         return False
     final_name = name.removesuffix(_PARTIAL_SUFFIX)
@@ -153,7 +155,7 @@ def _is_partial(name: str) -> bool:
 
 
 def _sync_directory(directory: Path) -> None:
-    # Some file systems cannot sync a directory.
+    # Ignore errors, because some file systems cannot sync a directory.
     with suppress(OSError):
         descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
         try:

@@ -29,12 +29,13 @@ from clusterboot.wire.ask import INFO_PERSISTENCE, now, poll_while
 from clusterboot.wire.raw import RawConnection, encode_command
 from clusterboot.wire.replies import Rejected, permission_problem
 
-# Max seconds for a replica to catch up. If it does not, its primary sends the file.
+# Max seconds for a replica to catch up. If no replica catches up, the primary sends the file.
 _CATCH_UP_SECONDS = 2.0
 # Flush the file to disk after this many bytes, so that no single flush takes long enough to look like a hang.
 _FSYNC_BYTES = 64 * 2**20
 _PROGRESS_SECONDS = 0.25
-# A node announces its file before it forks, and answers nothing until the fork is done.
+# Max seconds to wait for INFO from a node that has just announced its file. The node forks after the
+# announcement, and answers nothing until the fork is done.
 _FORK_SECONDS = 60.0
 # Max attempts to get a recent enough file from a node.
 _MAX_ATTEMPTS = 3
@@ -43,7 +44,8 @@ _MAX_ATTEMPTS = 3
 class Snapshot:
     """The transfer of one shard's RDB file from `sender` (the primary or a replica) to `file`.
 
-    `keys` estimates how many keys have arrived. `saving` is whether the sender is saving, for any reader.
+    `keys` estimates how many keys have arrived, and `all_keys` is the expected total. `saving` is whether the
+    sender is running any save or AOF rewrite, even one that is not for this backup.
     """
 
     def __init__(self, session: Session, primary: View, replicas: Sequence[View], file: PartialFile) -> None:
@@ -58,7 +60,8 @@ class Snapshot:
         self.requested = False
         self.saving = False
         self.done = False
-        # The time of the last request or of the fork. A new save can start at either time.
+        # When the current wait began: at the last PSYNC, or later at the fork. A new save can start at either
+        # time.
         self._waiting_since = 0.0
 
     @property
@@ -85,8 +88,8 @@ class Snapshot:
                 await self._receive_from(replica)
                 return
             except NodeFailed as failed:
-                # The replica may have just lost its primary (NOMASTERLINK), so try the next node, unless
-                # the transfer has begun or the command is forbidden.
+                # Try the next node, because this replica may have just lost its primary (NOMASTERLINK). But
+                # give up if the transfer has begun, or if the command is forbidden.
                 if self.forked.is_set() or failed.problems[0].cause in Cause.FORBIDDEN:
                     raise
         check_backlog(self._session, self._primary, "a backup")
@@ -100,7 +103,8 @@ class Snapshot:
         caught_up = await catches_up_within(session.fleet, primary, replica, _CATCH_UP_SECONDS)
         if not caught_up:
             return False
-        # A replica only logs a command that it cannot run, so values may differ although counts do not.
+        # If a replica cannot run a command from its primary, it logs the error and continues. Its values may
+        # then differ even though the key counts match, so do not use such a replica.
         skipped_writes = to_int(replica.info.get("unexpected_error_replies", ""))
         same_count = await check_replica_keys(session, primary, replica)
         if skipped_writes or not same_count:
@@ -108,14 +112,18 @@ class Snapshot:
         return not missing_modules(replica, [primary])
 
     async def _count_saved_keys(self) -> None:
-        """Record how many keys the sender is saving. Raises NodeFailed if it has just lost some."""
+        """Record how many keys the sender is saving.
+
+        Raises NodeFailed if the sender may have lost keys since the first look.
+        """
         sender = self.sender
         after_fork = await with_fresh_info(self._session.fleet, sender, _FORK_SECONDS)
         restarted = after_fork.run_id != sender.run_id
         drifted = sender.me.is_replica and increase(sender, after_fork, *DRIFT_COUNTERS) > 0
         if restarted or drifted:
             raise _outdated_data_error(sender)
-        keys_in_save = to_int(after_fork.info.get("current_save_keys_total", ""))  # 0 if it has already ended
+        # This is 0 if the save has already ended.
+        keys_in_save = to_int(after_fork.info.get("current_save_keys_total", ""))
         self.all_keys = keys_in_save or after_fork.key_count
 
     async def _receive_from(self, sender: View) -> None:
@@ -160,7 +168,10 @@ class Snapshot:
         self.done = True
 
     async def check_progress(self) -> None:
-        """Ask the sender how far it has got with this file, or with a save that this file has to wait for."""
+        """Ask the sender how far its save has come, and report that progress to the deadline.
+
+        The save is either the one for this file, or an earlier save that has to finish first.
+        """
         since = self._waiting_since
         forked = self.forked.is_set()
         with suppress(NodeFailed):  # a node that stays silent makes no progress
@@ -179,8 +190,11 @@ class Snapshot:
 
     @property
     def _allowed_delay(self) -> int:
-        """The seconds of sync delay that count as progress. A delay that puts syncs on hold does not."""
-        if not self.sender.config:  # the user may not read the delay
+        """How many seconds of waiting for the sender's sync delay count as progress.
+
+        A very long delay is meant to put syncs on hold, so waiting for it does not count at all.
+        """
+        if not self.sender.config:  # the delay is unknown, because the user cannot read the settings
             return HOLD_MIN_SECONDS
         limit = max(HOLD_MIN_SECONDS, self._session.deadline.seconds)
         return self.sync_delay if self.sync_delay <= limit else 0
@@ -223,7 +237,7 @@ async def report_progress(session: Session, snapshots: Sequence[Snapshot]) -> No
         session.activity = _describe_activity(waiting, running)
         if not waiting:
             session.report(Note(""))  # clears the note
-        elif all(snapshot.requested for snapshot in waiting):  # before that, the senders have not been chosen
+        elif all(snapshot.requested for snapshot in waiting):  # only now are all the senders known
             session.report(Note(session.activity))
         none_has_forked = len(waiting) == len(snapshots)
         if none_has_forked:
@@ -253,10 +267,13 @@ def _describe_activity(waiting: Sequence[Snapshot], running: Sequence[Snapshot])
 
 
 def check_backlog(session: Session, primary: View, reason: str) -> None:
-    """Warn if PSYNC would create a backlog that a primary has no room for. Refuse if keys could be lost."""
+    """Warn if a primary has no room for the replication backlog that PSYNC would create.
+
+    Raises Refused instead if the backlog could make the primary evict keys for the first time.
+    """
     used, limit = memory_and_limit(primary)
     growth = backlog_headroom(primary)
-    if not used or not limit:  # it hides its memory, or has no maxmemory
+    if not used or not limit:  # the primary hides its memory use, or has no maxmemory
         return
     if has_backlog(primary) or used + growth <= limit:
         return

@@ -22,7 +22,7 @@ async def compare(session: Session, source: LiveSession, target: LiveSession) ->
             message = f"{source.name} and {target.name} are the same server or cluster."
             raise Refused(refusal("named-twice", message, hint="name two different ones"))
         for side in (source_side, target_side):
-            await side.keys.origins()  # only for its checks
+            await side.keys.origins()  # the result is unused; this raises if the keys cannot be read
             await side.refuse_unreadable()
         session.begin_phase("compare", f"{source.name} with {target.name}", "comparing the keys")
         comparison = Comparison(source=source_side, target=target_side)

@@ -26,16 +26,20 @@ from clusterboot.wire.permissions import missing_permissions
 from clusterboot.wire.raw import any_rejected, encode_command, encode_per_key
 from clusterboot.wire.replies import Command, Rejected, raise_errors
 
-# Wraps the comparison of a batch. It may remove keys at the start, and their differences at the end.
+# A filter is a context manager around the comparison of one batch. It gets the batch's keys and a dict for
+# their differences. It may remove keys on entry, and it may remove differences on exit.
 Filter = Callable[[set[bytes], dict[bytes, str]], AbstractAsyncContextManager[None]]
 
+# The result names at most this many differing keys.
 _MAX_NAMED = 10
+# Two TTLs count as equal if they differ by at most this much, plus the time that it took to read them.
 _TOLERANCE_MS = 1000
 # The first versions with HPTTL.
 _FIELD_TTLS_SINCE = {"redis": (7, 4), "valkey": (9, 0)}
-# A client has deleted or replaced the key, or its consumer group.
+# These errors mean that a client has deleted or replaced a key or a consumer group during the comparison.
 _KEY_HAS_CHANGED = "^(WRONGTYPE|NOGROUP|ERR no such key)"
-# These stand for all reads, because the rule that allows them is +@read.
+# Only these commands are tested for permissions. They represent all reads, because the ACL rule that allows
+# them is +@read.
 _READ_PROBES = (("MEMORY", "USAGE"), ("LRANGE",))
 
 
@@ -52,7 +56,7 @@ class Side(NamedTuple):
         return slot_owners(self.views)
 
     async def refuse_unreadable(self, *more: Command) -> None:
-        """Raise NodeFailed unless the user may read values, and run the commands in `more`."""
+        """Raise NodeFailed unless the user has permission to read values and to run the `more` commands."""
         commands = (*_READ_PROBES, *more)
         needed = [(view.name, command) for view in self.owners for command in commands]
         with self.session.rewording_errors():
@@ -60,7 +64,7 @@ class Side(NamedTuple):
 
 
 async def look_at_side(session: LiveSession) -> Side:
-    """Return a server or cluster. Raises unless all its slots are served."""
+    """Look at a server or cluster, and return it as a `Side`. Raises unless all its slots are served."""
     keys = await live_source(session)
     views = await keys.look()
     return Side(session=session, keys=keys, views=views)
@@ -73,7 +77,8 @@ class _Reader:
         self._session = side.session
         self._router = NestedRouter(session=side.session, views=side.views, database=database, stack=stack)
         has_keys = any(view.databases.get(database) for view in side.owners)
-        # An empty database is not queried, because a cluster may not even have it. All have database 0.
+        # An empty database is not queried, because a cluster may not even have that database. Database 0 is
+        # the exception, because it always exists.
         self._is_empty = database > 0 and not has_keys
         self.has_field_ttls = any(view.version[:2] >= _FIELD_TTLS_SINCE[view.kind] for view in side.owners)
 
@@ -90,7 +95,7 @@ class _Reader:
         return await self._ask(command, slots_of(keys), encoded, name_of)
 
     async def run(self, keys: Sequence[bytes], commands: Sequence[Words]) -> list[Any]:
-        """Return the reply to each key's command, or None if the command is empty."""
+        """Send one command per key, and return the replies. An empty command is skipped, and gets None."""
         sent = [words for words in commands if words]
         slots = [slot_of_bytes(key) for key, words in zip(keys, commands, strict=True) if words]
         encoded = []
@@ -103,13 +108,16 @@ class _Reader:
             return name.decode()
 
         replies = await self._ask("read", slots, encoded, name_of)
-        remaining_replies = iter(replies)  # only the commands that were sent have one
+        remaining_replies = iter(replies)  # only the commands that were sent have a reply
         return [next(remaining_replies) if words else None for words in commands]
 
     async def _ask(
         self, label: str, slots: Sequence[int], commands: Sequence[bytes], name_of: Callable[[int], str]
     ) -> list[Any]:
-        """Return the replies. `name_of` returns the name of the command at an index, for an error."""
+        """Send the commands, and return the replies.
+
+        `name_of` takes a command's index and returns the command's name, which is used in error messages.
+        """
         with self._session.rewording_errors():
             replies = await self._router.ask(label, slots, commands)
             if not any_rejected(replies):
@@ -134,10 +142,14 @@ async def _keep_all(keys: set[bytes], differing: dict[bytes, str]) -> AsyncItera
 
 
 class Comparison:
-    """Counts the source's `compared` keys, and the differences by kind. `named` has the first ones."""
+    """Compares the keys of two sides, and holds the results.
+
+    `compared` is how many of the source's keys were compared. `counts` has the number of differences of each
+    kind. `named` has the first few differences.
+    """
 
     def __init__(self, source: Side, target: Side, only_stable: Filter = _keep_all) -> None:
-        """Take both sides, and a filter for the keys that are changing."""
+        """Take both sides, and a filter that leaves out the keys that are changing."""
         self._source = source
         self._target = target
         self._only_stable = only_stable
@@ -194,7 +206,7 @@ class Comparison:
 
     @asynccontextmanager
     async def _readers(self, database: int) -> AsyncIterator[_Readers]:
-        """Lend connections to both sides, which only one batch can use at a time."""
+        """Lend a pair of readers, one for each side. Only one batch can use a pair at a time."""
         idle = self._idle_readers[database]
         if idle:
             readers = idle.pop()
@@ -226,13 +238,14 @@ class Comparison:
 
 
 def _parts(keys: Sequence[bytes], sizes: Sequence[int]) -> Iterator[dict[bytes, int]]:
-    """Yield the sizes of as many keys at a time as fit in one request."""
+    """Split the keys into parts that each fit in one request. A part maps its keys to their sizes."""
     part: dict[bytes, int] = {}
     total = 0
     for key, size in zip(keys, sizes, strict=True):
         total += min(size, PIECE_BYTES)  # a bigger key is read in pieces
         if total >= PIECE_BYTES:
-            total -= PIECE_BYTES  # this key starts the next part, which is charged with the excess
+            # This key starts the next part. The bytes beyond the limit carry over into that part's total.
+            total -= PIECE_BYTES
             if part:
                 yield part
             part = {}
@@ -242,7 +255,10 @@ def _parts(keys: Sequence[bytes], sizes: Sequence[int]) -> Iterator[dict[bytes, 
 
 
 async def _find_differences(readers: _Readers, sizes: dict[bytes, int]) -> dict[bytes, str]:
-    """Return how keys differ. TTLs and dumps settle most keys, and the others are checked by value."""
+    """Return the kind of difference for each key that differs.
+
+    For most keys, comparing the TTLs and the dumps is enough. The other keys are checked by value.
+    """
     keys = list(sizes)
     start = now()
     source_ttls, target_ttls = await asyncio.gather(*(reader.per_key("PTTL", keys) for reader in readers))
@@ -251,19 +267,22 @@ async def _find_differences(readers: _Readers, sizes: dict[bytes, int]) -> dict[
     field_ttls = (readers.source.has_field_ttls, readers.target.has_field_ttls)
     differing = {}
     small = []
-    unsettled = {}  # for each key, whether its fields may have TTLs in the source, and in the target
+    # The keys to check by value. Each has two flags, for the source and the target, that say whether the
+    # key's fields may have TTLs on that side.
+    unsettled = {}
     for key, source_ttl, target_ttl in zip(keys, source_ttls, target_ttls, strict=True):
         difference = differences.NO_DIFFERENCE
         if source_ttl != target_ttl:
             difference = differences.ttl_difference(source_ttl, target_ttl, tolerance)
         if MISSING in (source_ttl, target_ttl):
             holder = readers.target if source_ttl == MISSING else readers.source
-            if difference and holder.has_field_ttls:  # it may be a hash whose fields have all expired
+            # A key that exists on only one side may be a hash whose fields have all expired, so check it.
+            if difference and holder.has_field_ttls:
                 unsettled[key] = field_ttls
                 continue
         elif sizes[key] <= PIECE_BYTES:
             small.append(key)
-        else:  # a DUMP would block its server
+        else:  # check a big key by value, because its DUMP would block the server
             unsettled[key] = field_ttls
         if difference:
             differing[key] = difference
@@ -289,7 +308,8 @@ def _has_field_ttls(dump: bytes | None) -> bool:
 async def _run_checks(readers: _Readers, checks: dict[bytes, Check]) -> dict[bytes, str]:
     """Run all checks side by side, and return the differences.
 
-    A check is a generator. It yields a command for each side, is sent the replies, and returns a difference.
+    A check is a generator. It yields a pair of commands, one for each side, and receives the two replies.
+    When it is done, it returns the difference, if there is one.
     """
     differing = {}
     commands = {key: next(check) for key, check in checks.items()}  # each key's next command for both sides

@@ -1,7 +1,8 @@
-"""What the target of a migration lacks of one source primary's writes, and how to bring it up to date. Pure.
+"""Tracks the writes to one source primary that a migration's target lacks, and plans how to apply them. Pure.
 
 A changed key is simply copied again. That is too slow for a big key that keeps changing, so such a key is
-copied once at a known replication offset, and the commands after that offset are replayed.
+copied once at a known replication offset, and the commands after that offset are replayed. This module calls
+that a replayed key.
 """
 
 from __future__ import annotations
@@ -15,19 +16,22 @@ from clusterboot.data.migrate import writes
 from clusterboot.data.migrate.writes import CommandTable, Words
 from clusterboot.data.restore.dumps import BIG_KEY_BYTES
 
-# A key with a dump of this size is huge.
+# A key is huge if its dump has at least this size. The lower limit for a big key is `BIG_KEY_BYTES`.
 _HUGE_KEY_BYTES = 2**20
-# The cutover has work to do for each replayed key. Beyond this many, only huge keys are replayed.
+# Once this many keys are replayed, a further key is replayed only if it is huge. The reason is that the
+# cutover has work to do for each replayed key.
 _MAX_REPLAYED = 1000
-# Each DUMP of a huge key blocks the source. After this many, it waits until it is quiet, or for the pause.
+# After a huge key has been copied this many times, its next copy waits until the key is quiet or writes are
+# paused. The reason is that each DUMP of a huge key blocks the source.
 _MAX_COPIES = 3
 # A key is quiet once it has not been rewritten for this long.
 _QUIET_SECONDS = 5.0
-# The time that DUMP and RESTORE may need for a key that has not been measured.
+# The estimated time for DUMP and RESTORE. It is used for a key whose copy has not been timed yet.
 _SECONDS_PER_BYTE = 1e-7
 _BATCH_KEYS = 1000
 
-# The keys that a command changes, and its words. There is one per write, so it is a plain tuple.
+# A command to replay, as (the keys that it changes, its words). This is a plain tuple for speed, because one
+# is created for each replayed write.
 Replay = tuple[Words, Words]
 
 
@@ -43,7 +47,7 @@ class Obstacle(Exception):
 class Work(NamedTuple):
     """What to do, in this order: send the `replays`, copy the `batches`, and copy the `groups` for replay.
 
-    A group must be read at one offset.
+    All keys of a group must be read at the same replication offset.
     """
 
     replays: list[Replay]
@@ -54,13 +58,15 @@ class Work(NamedTuple):
 class Backlog:
     """The writes that are not on the target yet.
 
-    `changed` has the keys to copy, and `waiting` the huge keys whose copy is put off, with the time of the
-    change. `replayed` has each replayed key's offset, and `lengths` the command that returns its length.
-    `cross_slot` counts the commands that a cluster would have rejected.
+    `changed`: the keys to copy.
+    `waiting`: the huge keys whose copy is put off, each with the time at which its wait began.
+    `replayed`: for each replayed key, the replication offset at which the key was copied.
+    `lengths`: for a replayed key, the command that returns the key's length, such as LLEN.
+    `cross_slot`: how often the source ran each command that a cluster would have rejected.
     """
 
     def __init__(self, commands: CommandTable, sizes: dict[bytes, int]) -> None:
-        """Take the source's commands, and the sizes of the big keys, which the caller keeps up to date."""
+        """Take the source's command table and the sizes of the big keys. The caller keeps `sizes` current."""
         self._positions = commands.positions
         self._sizes = sizes
         self.changed: set[bytes] = set()
@@ -73,9 +79,9 @@ class Backlog:
         self._replays: list[Replay] = []
         self._candidates: set[bytes] = set()  # the changed big keys that are worth replaying
         self._linked: dict[bytes, set[bytes]] = {}  # the lists that LMOVE connects to a big list
-        self._rewritten: set[bytes] = set()
+        self._rewritten: set[bytes] = set()  # the keys passed to `copy_again` since the last `take`
         self._never_replayed: set[bytes] = set()
-        self._copy_seconds: dict[bytes, list[float]] = {}
+        self._copy_seconds: dict[bytes, list[float]] = {}  # how long each copy of a huge key took
         self._database = 0
         self._transaction: list[tuple[bytes, Words]] | None = None
 
@@ -102,7 +108,7 @@ class Backlog:
         command_size = end - start
         for key in keys:
             size_per_key = command_size // len(keys)
-            if size_per_key >= BIG_KEY_BYTES:  # so big a command makes its keys big
+            if size_per_key >= BIG_KEY_BYTES:  # a command this big makes its keys big
                 self._sizes.setdefault(key, size_per_key)
             if key in self._sizes or key in self.replayed:
                 plain_name, plain_words = writes.plain_form(name, words, key)
@@ -130,7 +136,8 @@ class Backlog:
             return
         named_keys: list[bytes] = []
         for name, keys in commands:
-            # Keys that expire during one command are deleted in a transaction too.
+            # Ignore deletions. If keys expire during a single command, the server also wraps their deletions
+            # in a transaction, although no client sent one.
             if name not in (b"DEL", b"UNLINK"):
                 named_keys += keys
         self._count_cross_slot("MULTI or a script", named_keys)
@@ -143,7 +150,7 @@ class Backlog:
     def _add_big(self, key: bytes, name: bytes, words: Words, offset: int) -> None:
         copied_at = self.replayed.get(key)
         if copied_at is not None and offset <= copied_at:
-            return  # its copy includes this command
+            return  # the key's copy already includes this command
         if name in writes.LIST_MOVES:
             self._add_move(key, words, offset)
         elif name in writes.LENGTH_COMMANDS:
@@ -155,7 +162,10 @@ class Backlog:
             self.copy_again([key])
 
     def _add_move(self, key: bytes, words: Words, offset: int) -> None:
-        """Add what LMOVE does to one of its lists. It is called for the source list first."""
+        """Add the effect of an LMOVE on `key`, which is one of the command's two lists.
+
+        If this method is called for both lists, the call for the source list comes first.
+        """
         source = words[1]
         target = words[2]
         same_slot = slot_of_bytes(source) == slot_of_bytes(target)
@@ -165,12 +175,14 @@ class Backlog:
         if same_slot and source_needs_move and target_needs_move:
             if self._replays:
                 _, last_words = self._replays[-1]
-                if last_words is words:  # the call for the source list has added it
+                if last_words is words:  # the call for the source list has already queued this command
                     return
             self._replay(words, source, target, length_command=b"LLEN")
         elif key == source and source != target:
             self._replay(writes.pop_of(words), key, length_command=b"LLEN")
-        elif same_slot:  # only the source list knows the element, so both have to be replayed
+        elif same_slot:
+            # Link the two lists, so that they are copied together and then both replayed. The command does
+            # not name the moved element, so the element has to come from the source list.
             source_group = self._linked.get(source, {source})
             target_group = self._linked.get(target, {target})
             linked = source_group | target_group
@@ -191,7 +203,7 @@ class Backlog:
             self._propose(first_key)
 
     def _propose(self, key: bytes) -> None:
-        """Have a key copied once more, and replayed from then on if there is room."""
+        """Schedule another copy of a key. After that copy, the key is replayed if `_MAX_REPLAYED` allows."""
         self.replayed.pop(key, None)
         self.changed.add(key)
         self._candidates.add(key)
@@ -204,7 +216,7 @@ class Backlog:
             self._rewritten.add(key)
 
     def cancel_replay(self, keys: Iterable[bytes], *, permanently: bool) -> None:
-        """Record that these keys get a plain copy after all."""
+        """Stop replaying these keys. The caller makes a plain copy of them instead."""
         for key in keys:
             self.replayed.pop(key, None)
             if permanently:
@@ -224,7 +236,7 @@ class Backlog:
         return self._sizes.get(key, 0) >= _HUGE_KEY_BYTES
 
     def slow_keys(self) -> dict[bytes, float]:
-        """Return the huge keys that have to be copied, with the seconds that each needs."""
+        """Return the huge keys that have to be copied, with the seconds that each copy is likely to take."""
         changed_big = self._sizes.keys() & self.changed
         seconds = {}
         for key in changed_big | self.waiting.keys():
@@ -251,7 +263,8 @@ class Backlog:
                 del self.waiting[key]
                 changed.add(key)
         groups = self._take_groups(changed)
-        for key in self.replayed.keys() & changed:  # a plain copy has no offset
+        # These keys get a plain copy. Its replication offset is unknown, so they can no longer be replayed.
+        for key in self.replayed.keys() & changed:
             del self.replayed[key]
         replays = self._replays
         self._replays = []
@@ -260,12 +273,12 @@ class Backlog:
         return Work(replays=replays, batches=batches, groups=groups)
 
     def _take_groups(self, changed: set[bytes]) -> list[list[bytes]]:
-        """Return the keys to replay from now on, and remove them from `changed`."""
+        """Return the groups of keys to replay from now on, and remove those keys from `changed`."""
         groups = []
         room = _MAX_REPLAYED - len(self.replayed)
         for key in self._candidates & changed:
             self._candidates.remove(key)
-            if key not in changed:  # an earlier group has it
+            if key not in changed:  # the key is already in an earlier group
                 continue
             if key in self._never_replayed:
                 continue

@@ -1,7 +1,8 @@
 """Hands the writes over from the source of a migration to its target: pause, fence, and prove.
 
-The pause only spares clients errors while the last changes are copied. Safety comes from the fence: after it,
-the source's offsets are read again, because the pause may have run out at any moment.
+During the pause, the clients' writes wait while the last changes are copied. The pause only spares clients
+from errors. It does not make the cutover safe, because it may run out at any moment. Safety comes from the
+fence, which makes the source reject writes. Once the fence is up, the source's offsets are read again.
 """
 
 from __future__ import annotations
@@ -34,16 +35,21 @@ from clusterboot.wire.ask import finish_tasks, now, poll_while
 
 _MAX_PAUSES = 5
 _SECONDS_BETWEEN_PAUSES = 1.0
-# Clients get errors from the fence on, so the rest of the cutover gets only this much longer than the pause.
+# Fencing and the rest of the cutover may take the max pause plus this many seconds. The limit is short
+# because clients get errors once the fence is up.
 _FENCED_SECONDS = 5.0
+# Max seconds for lifting the fence and resuming writes after a failure.
 _LIFT_SECONDS = 5.0
-# How long a member may be away or out of sync before the cutover, as it is during a restart.
+# Before the cutover, wait this long for a member that is away or out of sync. The member may be restarting.
 _MEMBER_SECONDS = 30.0
 _WATCH_SECONDS = 1.0
 
 
 class Cutover:
-    """Both sides of a migration. Their views are those at its start, and include all members."""
+    """Checks both sides of a migration, and performs the cutover.
+
+    The views in `source` and `target` are from the start of the migration, and include all members.
+    """
 
     def __init__(
         self, session: Session, source: Side, target: Side, commands: CommandTable, fence: Fence
@@ -53,7 +59,8 @@ class Cutover:
         self._target = target
         self._commands = commands
         self._fence = fence
-        # A promoted replica is no longer listed by its primary, so members are only ever added.
+        # These two hold the latest views of each side's members. A member is never removed from `_sources`,
+        # because a promoted replica is no longer listed by its old primary and would otherwise be missed.
         self._sources = source.views
         self._targets = target.views
         self._flushes_at_start: dict[str, int] = {}
@@ -81,7 +88,7 @@ class Cutover:
         return sum(view.key_count for view in slot_owners(self._targets))
 
     async def begin(self) -> None:
-        """Record what the target has been through before the first write."""
+        """Record how often the target's primaries have been flushed. Call this before the first write."""
         self._flushes_at_start = await count_flushes(self._session.fleet, self._target.owners)
 
     async def watch(self) -> None:
@@ -91,7 +98,10 @@ class Cutover:
             raise_problems(await self.primary_changes())
 
     async def primary_changes(self) -> list[Problem]:
-        """Return what has happened to the primaries of a side, if they all answer."""
+        """Return a problem for each harmful change to the primaries of either side.
+
+        A side is skipped if any of its primaries does not answer.
+        """
         problems: list[Problem] = []
         for side in (self._source, self._target):
             with suppress(NodeFailed):
@@ -130,7 +140,7 @@ class Cutover:
         self._targets = targets
 
     async def check_members(self) -> None:
-        """Raise unless all members of both sides answer, and the target is in sync and accepts writes."""
+        """Raise unless all members of both sides answer. The target must also be in sync and writable."""
 
         async def refresh_members() -> list[Problem]:
             """Update the views of both sides, and return a problem for each member that is away."""
@@ -155,7 +165,10 @@ class Cutover:
         await self.check_source(attached=True)  # only for its refusals
 
     async def _wait_for_replicas(self, seconds: float) -> None:
-        """Raise NodeFailed unless the target's replicas get all that their primaries had at the last read."""
+        """Raise NodeFailed unless the target's replicas catch up within `seconds`.
+
+        A replica has caught up once it has all the writes that its primary had at the last read.
+        """
         views = self._targets
         behind = []
 
@@ -174,9 +187,10 @@ class Cutover:
             raise NodeFailed(node_problem("replica-behind", message, behind[0], hint=hint))
 
     async def run(self, following: Following, max_pause: float) -> float:
-        """Fence the source and complete the target. Return how long that took; writes are still paused.
+        """Pause and fence the source, and copy the last changes. Return the seconds since the pause began.
 
-        On any failure, the source serves as before, unless the `Fence` still has nodes.
+        On success, this does not end the pause. On any failure, the source serves clients as before, except
+        on the nodes where the fence could not be lifted. Those nodes stay in `Fence.nodes`.
         """
         last_pause_seconds = 0.0
         slow_keys: dict[bytes, float] = {}
@@ -199,11 +213,11 @@ class Cutover:
                     await following.apply(paused=True)
                     paused_for = now() - start
                     two_rounds_limit = 2 * ROUND_SHARE * max_pause
-                    if paused_for <= two_rounds_limit:  # half of the pause is left
+                    if paused_for <= two_rounds_limit:  # at least half of the pause is left
                         await self._fence_and_finish(following, max_pause + _FENCED_SECONDS)
                         return now() - start
             except BaseException:
-                # As a task of its own, this also finishes if the run is canceled before it ends.
+                # Run `_give_back` as a separate task, so that it finishes even if the run is canceled.
                 giving_back = asyncio.ensure_future(self._give_back())
                 await finish_tasks([giving_back], _LIFT_SECONDS)
                 raise
@@ -220,7 +234,7 @@ class Cutover:
         await resume_writes(self._source.session.fleet, self._source_owner_names)
 
     async def _give_back(self) -> None:
-        # Lift first, or the paused writes would fail.
+        # Lift the fence before ending the pause. Otherwise the fence would reject the paused writes.
         await self._fence.lift()  # the nodes that fail stay in `Fence.nodes`, which the result reports
         await self.resume_writes()
 
@@ -241,10 +255,10 @@ class Cutover:
             raise OutOfTime(not_ready("out-of-time", message, hint=hint)) from None
 
     async def _prove(self, owners_at_fence: Views) -> None:
-        """Raise unless the target has all writes, on its replicas too, and the source takes no more."""
+        """Raise unless the target and its replicas have all writes, and the source is still fenced."""
         await self._read_all()
         for view in self._sources.values():
-            # INFO has this field only while the setting applies.
+            # INFO has this field only while the fence's setting, min-replicas-to-write, is in effect.
             if "min_slaves_good_slaves" not in view.info:
                 message = f"in the source, {view.name} lost its fence during the migration."
                 raise NodeFailed(node_problem("source-changed", message, view.name))
