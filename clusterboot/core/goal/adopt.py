@@ -1,4 +1,4 @@
-"""Plans for an existing cluster: the next target, the stages after it, and what forbids them. Pure."""
+"""Plans the changes to an existing cluster: the next target, the later stages, and any refusals. Pure."""
 
 from __future__ import annotations
 
@@ -20,10 +20,10 @@ from clusterboot.topology import Topology
 
 
 class Adoption(NamedTuple):
-    """The target layout, built around what already exists, and the refusals (empty if it is safe to proceed).
+    """A target layout that is built around what already exists, and the reasons not to proceed.
 
-    `stages` are the steps that `--rebalance` takes once the target is reached, stage by stage. Refusals that
-    are `unconfirmed` count only if a second look confirms them.
+    It is safe to proceed if there are no `refusals`. The refusals in `unconfirmed` apply only if a second
+    look confirms them. `stages` has the steps that `--rebalance` takes after reaching `target`, by stage.
     """
 
     target: Placement
@@ -42,7 +42,7 @@ def adopt_cluster(
 ) -> Adoption:
     """Return the target for a topology, given a view of every one of its nodes.
 
-    `contents` describes what all slots contain, if known.
+    `leavers` are the retiring members. `contents` describes what all slots contain, if known.
     """
     situation = Situation(topology, views, leavers, contents, rebalance=rebalance)
     refusals, unconfirmed = topology_refusals(situation)
@@ -57,11 +57,11 @@ def _warnings(situation: Situation) -> tuple[Problem, ...]:
     topology = situation.topology
     formats = situation.formats
     before = situation.final.placement.primary_of
-    with_better_hint = {}
+    replacement_by_problem = {}
     warning_by_domain = shared_domain_warnings(topology.without_leaving, before, formats)
     for domain, problem in warning_by_domain.items():
         rebalanced = final_target(topology, situation.current, formats, rebalance=True)
         hint = rebalance_hint(domain, topology, before=before, after=rebalanced.placement.primary_of)
         if hint:
-            with_better_hint[problem] = problem.with_hint(hint)
-    return tuple(with_better_hint.get(problem, problem) for problem in difference_warnings(situation))
+            replacement_by_problem[problem] = problem.with_hint(hint)
+    return tuple(replacement_by_problem.get(problem, problem) for problem in difference_warnings(situation))

@@ -1,7 +1,7 @@
 """Describes a running cluster as a topology, with its members as the nodes. Pure.
 
-The result matches the cluster exactly: with it, `status` reports Ready, `up` has nothing to do, and
-`--rebalance` moves no slots.
+The topology matches the cluster exactly. With this topology, `status` reports Ready, `up` has nothing to do,
+and `--rebalance` moves no slots.
 """
 
 from __future__ import annotations
@@ -23,15 +23,15 @@ from clusterboot.topology import Announce, Auth, Node, RetireEntry, Topology
 from clusterboot.topology.model import Secret
 
 Answers = Mapping[str, tuple[Endpoint, View]]
-"""The members that answer, by ID: the address that was dialed, and their view."""
+"""Maps the ID of each member that answers to the address that was dialed and to the member's view."""
 
 
 def describe_cluster(answers: Answers) -> Topology:
     """Return the topology of a cluster, with warnings about members that do not answer.
 
-    Primaries are ordered by their slots, each followed by its replicas. A member that does not answer is
-    still included, based on what other nodes report about it. An ID goes under `retire` only if it has no
-    address, or if its address now belongs to another node.
+    Primaries are ordered by their slots, and each primary is followed by its replicas. A member that does not
+    answer is still included, based on what other nodes report about it. Such a member goes under `retire`
+    only if it has no address, or if its address now belongs to another node.
     """
     members, gone = _member_lines(answers)
     nodes = {id_: _member_as_node(peer, answers.get(id_)) for id_, peer in members.items()}
@@ -59,7 +59,10 @@ def describe_cluster(answers: Answers) -> Topology:
 
 
 def _in_shard_order(ids: Sequence[str], members: Mapping[str, Peer], roots: Mapping[str, str]) -> list[str]:
-    """Sort shards by their slots, each with its primary first. `roots` has each member's primary."""
+    """Return `ids` grouped by shard. Shards are sorted by their slots, and each starts with its primary.
+
+    `roots` maps each member to the primary of its shard.
+    """
     with_slots = [id_ for id_ in ids if members[id_].slots]
     with_slots.sort(key=lambda id_: members[id_].slots.ranges)
     without_slots = [id_ for id_ in ids if not members[id_].slots]
@@ -78,7 +81,8 @@ def describe_with_access(topology: Topology, views: Views, directory: Path) -> T
 
     Each password is replaced with an environment variable. Relative paths are resolved against `directory`.
     """
-    # `describe_cluster` names a node that does not answer by its address.
+    # Index the nodes by both name and address. If a node does not answer, `describe_cluster` uses the node's
+    # address as its name.
     listed = {}
     for node in topology.all_nodes:
         listed[node.address] = node
@@ -88,18 +92,18 @@ def describe_with_access(topology: Topology, views: Views, directory: Path) -> T
         if view.name in listed:
             node = listed[view.name]
             answers[view.id] = (Endpoint(node.host, node.port), view)
-    # `variable_for` adds each new password, so nodes with the same password share one variable.
-    variables: dict[Secret, str] = {}
+    # Nodes with the same password share one environment variable. `variable_for` fills this dict.
+    variable_by_password: dict[Secret, str] = {}
 
     def absolute(path: Path | None) -> Path | None:
         return None if path is None else directory / path
 
     def variable_for(password: Secret) -> str:
-        if not variables:
-            variables[password] = "REDIS_PASSWORD"
-        elif password not in variables:
-            variables[password] = f"REDIS_PASSWORD_{len(variables) + 1}"
-        return variables[password]
+        if not variable_by_password:
+            variable_by_password[password] = "REDIS_PASSWORD"
+        elif password not in variable_by_password:
+            variable_by_password[password] = f"REDIS_PASSWORD_{len(variable_by_password) + 1}"
+        return variable_by_password[password]
 
     def with_access(node: Node) -> Node:
         if node.name in listed:
@@ -122,9 +126,10 @@ def describe_with_access(topology: Topology, views: Views, directory: Path) -> T
 
 
 def _member_lines(answers: Answers) -> tuple[dict[str, Peer], list[str]]:
-    """Return each member's line by ID, and the IDs that only need to be forgotten.
+    """Return each member's CLUSTER NODES line by ID, and the IDs that the cluster only needs to forget.
 
-    Role and slots come from a member's own line. Its address is the one by which other nodes know it.
+    If a member answers, its role and slots come from its own line. A member's address is the one by which
+    other nodes know it.
     """
     reports_by_id: defaultdict[str, list[Peer]] = defaultdict(list)
     for _, view in answers.values():
@@ -155,7 +160,8 @@ def _member_lines(answers: Answers) -> tuple[dict[str, Peer], list[str]]:
 def _reliability(line: Peer) -> tuple[bool, bool, bool, int]:
     """Rank the lines about one member, so that the most reliable line has the highest rank.
 
-    Prefer an address, then a healthy link, then another node's report, then the latest epoch.
+    In order of importance, a line should have an address, show the member as healthy, come from another node,
+    and have the latest epoch.
     """
     has_address = bool(line.ip)
     is_from_other_node = not line.myself
@@ -173,12 +179,14 @@ def _member_as_node(peer: Peer, answer: tuple[Endpoint, View] | None) -> Node:
     bus_port = _custom_bus_port(peer, port)
     node = Node(name=view.name, host=dialed.host, port=port)
     is_listed_as_dialed = peer.ip == view.ip and peer.port == port
-    # An announced hostname matters only to other nodes, and they get it from the node itself.
+    # `announce` is not needed if the cluster lists the node at the dialed address. Nor is it needed for an
+    # announced hostname: that matters only to other nodes, and they get it from the node itself.
     if is_listed_as_dialed or not is_ip_address(peer.ip):
         return node._replace(bus_port=bus_port)
     announced_port = None if peer.port == port else peer.port
     announced = node._replace(announce=Announce(host=peer.ip, port=announced_port, bus_port=bus_port))
-    # Without cluster-announce-ip, the node announces nothing: others use the source address of its packets.
+    # Leave out `announce` if the node's settings contradict it. For example, a node announces nothing without
+    # cluster-announce-ip, and other nodes list it under the source address of its packets.
     contradictions = address_contradictions(Topology(nodes=(announced,)), Views({view.name: view}))
     return node if any(contradictions) else announced
 
@@ -191,7 +199,8 @@ def _custom_bus_port(peer: Peer, port: int) -> int | None:
 def _replicas_per_primary(nodes: Collection[Node]) -> int:
     """Return how many replicas each primary has, or 0 if the numbers differ.
 
-    A dead primary that has been replaced is a replica without `replica_of`. It fills a gap in any shard.
+    If a dead primary has been replaced, `nodes` has it as a replica without `replica_of`. Such a replica can
+    make up for a missing replica in any shard.
     """
     replica_counts = Counter(node.replica_of for node in nodes)
     counts = [replica_counts[node.name] for node in nodes if node.role != "replica"]
@@ -204,8 +213,12 @@ def _replicas_per_primary(nodes: Collection[Node]) -> int:
 
 
 def _slots_to_declare(owned: Mapping[str, Slots]) -> Mapping[str, Slots | None]:
-    """Return the slots to write for each primary, or None if an even distribution gives the same result."""
-    if not any(owned.values()):  # a cluster without slots, for which the topology says `slots: none` once
+    """Return the value of `slots` to write in the topology for each primary.
+
+    None means that the key is omitted. If the slots are evenly distributed, it is omitted for every owner.
+    """
+    if not any(owned.values()):
+        # The cluster has no slots. The topology says `slots: none` once, instead of on each node.
         return dict.fromkeys(owned, None)
     # Each owner gets a weight of 1, and the other primaries keep having no slots.
     equal_weights = {id_: 1.0 if slots else NO_SLOTS for id_, slots in owned.items()}
@@ -217,7 +230,10 @@ def _slots_to_declare(owned: Mapping[str, Slots]) -> Mapping[str, Slots | None]:
 
 
 def _without_gaps(owned: Mapping[str, Slots]) -> Mapping[str, Slots]:
-    """Give each unassigned range to the owner of the slot before it, or after it if it starts at slot 0."""
+    """Return each primary's slots after giving every unassigned range to the owner of the preceding slot.
+
+    An unassigned range that starts at slot 0 goes to the owner of the following slot.
+    """
     starts = []  # the first slot of each range, with its owner
     for id_, slots in owned.items():
         starts += [(first, id_) for first, _last in slots.ranges]

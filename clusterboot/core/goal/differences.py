@@ -1,4 +1,4 @@
-"""Warnings about differences between a running cluster and its topology that a run leaves in place. Pure.
+"""Warns where a running cluster will still differ from its topology after a run. Pure.
 
 Each warning that mentions --rebalance has a matching step in `stages`.
 """
@@ -37,22 +37,24 @@ def _failover_warning(fact: str, node: str, peer: str | None, hint: str) -> Prob
 
 
 def difference_warnings(situation: Situation) -> Iterator[Problem]:
-    """Yield a warning for every difference from the topology that remains."""
+    """Yield a warning for every way in which the cluster still differs from the topology after the run."""
     for rule in _RULES:
         yield from rule(situation)
 
 
 def _weak_placement(situation: Situation) -> Iterator[Problem]:
-    """Yield the placement's warnings, except "no slots" for primaries that are about to receive slots."""
+    """Yield the placement's warnings, but skip "no slots" for primaries that are about to receive slots."""
     steps = chain.from_iterable(situation.stages)
     receivers = {step.peer for step in steps if isinstance(step, MoveSlots)}
     if situation.rebalance and not situation.measured:
-        receivers = set(situation.target.places)  # the best guess until the slots are measured
+        # No moves are planned until the slots are measured, so assume that every node may receive slots.
+        receivers = set(situation.target.places)
     for problem in situation.target.warnings:
         if problem.kind is Kind.NO_SLOTS and problem.node in receivers:
             continue
         if problem.kind is Kind.FEW_PRIMARIES:
-            # Without --rebalance, retiring primaries keep their slots, and so their votes.
+            # Count the primaries again, and include retiring primaries that still have slots after the run.
+            # Without --rebalance, they keep their slots and therefore their votes.
             places = situation.after_run.places
             leaving = situation.topology.leaving
             roles = [place.role for name, place in places.items() if place.slots or name not in leaving]
@@ -66,7 +68,8 @@ def _roles_differ(situation: Situation) -> Iterator[Problem]:
     formats = situation.formats
     layouts = [situation.fresh]
     if formats:
-        # With mixed versions, also try the layout that ignores versions: the cluster may predate the mix.
+        # The nodes run mixed versions, but the cluster may have been formed before they did. So also try the
+        # layout that ignores versions, and use the layout that causes fewer warnings.
         layouts.append(place_nodes(topology))
     warnings_by_layout = [
         list(role_warnings(topology, fresh, situation.staying, formats)) for fresh in layouts
@@ -91,11 +94,12 @@ def _primary_count_differs(situation: Situation) -> Iterator[Problem]:
         return
     old_value = primaries_value(topology, serving)
     new_value = primaries_value(topology, wanted)
-    # The differences are unequal if a number had to be replaced by the nearest valid value.
+    # If the `primaries` key cannot express a number, `primaries_value` returns the nearest valid value. The
+    # gap between the two values then differs from the gap between `serving` and `wanted`.
     key_can_express_both = old_value - new_value == serving - wanted
     if topology.primaries:
         hint = f"run '{REBALANCE}' to change the number of primaries"
-        # Count as the key does, without the primaries that have `slots: none`.
+        # The `primaries` key does not count primaries with `slots: none`, so leave them out of the message.
         uncounted = wanted - topology.primaries
         serving -= uncounted
         wanted -= uncounted
@@ -125,7 +129,8 @@ def _shares_differ(situation: Situation) -> Iterator[Problem]:
         return  # the shares depend on the number of primaries, which has its own warning
     if situation.rebalance or topology.balance != "slots":
         return
-    # A new node that has no slots yet already has its own warning, and so has a primary that is drained.
+    # Skip this warning if a new node has no slots yet, or if a primary has to be drained. Both cases already
+    # have their own warnings.
     slotless = any(problem.kind is Kind.NO_SLOTS for problem in situation.target.warnings)
     if slotless or final.drained:
         return
@@ -153,11 +158,11 @@ def role_warnings(
 ) -> Iterator[Problem]:
     """Yield warnings where the `current` roles differ from those that `fresh` nodes would get."""
     listed_as_primary = (node.name for node in topology.nodes if declared_role(node) == "primary")
-    # If such a node is now a replica, its current primary was promoted in its place.
+    # If a node that is listed as a primary is now a replica, its current primary was promoted in its place.
     promoted = {current.get(name, FRESH).primary for name in listed_as_primary}
     problems: list[Problem] = []
     for node in topology.nodes:
-        # If two nodes have swapped roles, the warning about the new replica names both.
+        # Skip a promoted node. It has swapped roles with another node, and that node's warning names both.
         if node.name not in promoted:
             problems += _node_role_warnings(topology, node, current)
     yield from problems
@@ -170,7 +175,8 @@ def role_warnings(
         if primary not in fresh.places:
             continue  # a retiring primary has no place in the fresh layout
         swapped = fresh.places[primary].primary == name
-        # An upgrade promotes the newer node, and the older one should not take over again.
+        # Do not suggest swapping back after an upgrade. An upgrade promotes the node with the newer version,
+        # and the node with the older version should not take over again.
         upgraded = not rdb_readable(sent=formats.get(primary), reader=formats.get(name))
         if swapped and not upgraded:
             fact = f"{name} is a replica of {primary}, but would be its primary in a new cluster"
@@ -213,10 +219,10 @@ def _node_role_warnings(topology: Topology, node: Node, current: Places) -> Iter
 def _majority_at_risk(topology: Topology, current: Places, formats: RdbFormats) -> Iterator[Problem]:
     """Yield a warning if most primaries share a zone or a host, and failovers could spread them out again.
 
-    No replica is elected without a majority of the primaries that serve slots.
+    To win an election, a replica needs votes from a majority of the primaries that serve slots.
     """
     nodes = {node.name: node for node in topology.nodes}
-    # With only two zones, one of them always has at least half of the primaries.
+    # Ignore zones unless there are more than two. With two, one always has at least half of the primaries.
     zones_matter = len({node.zone for node in topology.nodes}) > 2
 
     def domains(name: str) -> set[str]:
@@ -231,7 +237,7 @@ def _majority_at_risk(topology: Topology, current: Places, formats: RdbFormats) 
 
     primaries = {name for name, place in current.items() if place.role == "primary" and place.slots}
     majority = len(primaries) // 2 + 1
-    limit = len(primaries) - majority  # how many may fail together
+    limit = len(primaries) - majority  # how many primaries may fail together
     counts = Counter(domain for name in primaries for domain in domains(name))
     if not counts:
         return
@@ -239,7 +245,7 @@ def _majority_at_risk(topology: Topology, current: Places, formats: RdbFormats) 
     if counts[crowded] <= limit:
         return
     declared = declared_primaries(topology)
-    # Note these for the message, because the loop changes `primaries` and `counts`.
+    # Save these two numbers for the message, because the loop below changes `primaries` and `counts`.
     total = len(primaries)
     crowd_size = counts[crowded]
     to_promote: list[str] = []
@@ -275,7 +281,7 @@ def replica_count_warnings(
 
     The cause may be a failover, cluster-migration-barrier, or a node removed from the topology. The cluster
     may still be Ready, but if a primary without replicas fails, its slots are lost. `fresh` is the topology's
-    layout, and `target` includes the replicas that have yet to join.
+    layout for fresh nodes. `target` is the planned layout, which includes the replicas that have yet to join.
     """
     actual = Counter(target.primary_of.values())
     wanted = _wanted_replicas(topology, fresh)
@@ -303,15 +309,18 @@ def replica_count_warnings(
 def _wanted_replicas(topology: Topology, fresh: Placement) -> dict[str, int]:
     """Return how many replicas each node's shard should have.
 
-    That is the number that every shard gets, or more if the topology names more replicas for the shard.
+    All shards should have the same minimum. A shard should have more if the topology assigns it more replicas
+    with `replica_of`.
     """
     counts = Counter(fresh.primary_of.values())
-    # If the topology has too few nodes for its `replicas`, no replica counts as missing.
+    # Take the minimum from the fresh layout. The topology may have too few nodes for its `replicas`, and a
+    # replica for which there is no node should not be reported as missing.
     primaries = [name for name, place in fresh.places.items() if place.role == "primary"]
     minimum = min((counts[name] for name in primaries), default=0)
     if not any(declared_role(node) for node in topology.nodes):
         minimum = min(minimum, topology.replicas)
-    # It is arbitrary which primaries get an extra replica, unless the topology names them.
+    # Expect more than the minimum only where `replica_of` asks for it. Otherwise, it is arbitrary which
+    # primaries get an extra replica.
     declared = Counter(node.replica_of for node in topology.nodes)
     wanted = {}
     for name, place in fresh.places.items():
@@ -323,7 +332,7 @@ def _wanted_replicas(topology: Topology, fresh: Placement) -> dict[str, int]:
 def share_warnings(owned: Mapping[str, Slots], wanted: SlotsOrWeights) -> Iterator[Problem]:
     """Yield a warning if slots would have to move, which requires --rebalance.
 
-    The arguments are those of `plan_moves`. Retiring members have their own warning, so they are not named.
+    The arguments are those of `plan_moves`. The message omits retiring members, which have their own warning.
     """
     steps = plan_moves(owned, wanted)
     wanted_counts = slot_shares(wanted)

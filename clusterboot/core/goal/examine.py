@@ -36,9 +36,9 @@ class Goal(NamedTuple):
     `target` is the layout to reach next, and `plan` has the steps to get there. `judge` decides whether later
     looks show a Ready cluster. `stages` has the steps that `--rebalance` takes afterward, stage by stage.
 
-    It is safe to proceed if there are no `refusals`. The refusals in `unconfirmed` count only if a second
-    look confirms them. `clones` has the problems of nodes that share their ID with another server, if a
-    search for such servers has run.
+    It is safe to proceed if there are no `refusals`. The refusals in `unconfirmed` apply only if a second
+    look confirms them. `clones` has the problems of nodes that share their ID with another server. It stays
+    empty until the caller has searched for such servers.
     """
 
     views: Views
@@ -71,11 +71,13 @@ def examine(
     mesh_only: bool = False,
     seen_before: Collection[Problem] = (),
 ) -> Goal:
-    """Return the goal that follows from `views`. `topology` must include the retiring members in `leaving`.
+    """Return the goal that follows from `views`.
 
-    `away` has the IDs of nodes that did not answer, by name. If there are any, some roles are unknown, so the
-    goal only checks that the nodes see each other (the mesh). `seen_before` has the unconfirmed refusals from
-    the previous look. `contents` describes what all slots contain, if known.
+    `leaving` describes the retiring members, and `topology` must already include them. `contents` describes
+    what all slots contain, if known. `seen_before` has the unconfirmed refusals from the previous look.
+
+    `away` maps the name of each node that did not answer to its ID. If any node is away, some roles are
+    unknown, so the goal only checks that the nodes see each other (the mesh).
     """
     mesh_only = mesh_only or topology.slots == "none"
     drop_steps: tuple[Step, ...] = ()
@@ -95,7 +97,8 @@ def examine(
     refusals += tuple(leaving.refusals)
     if rebalance:
         refusals += tuple(leaving.removal_refusals)
-    # A node that is listed twice also looks like two clusters, so report only the cause.
+    # If a node is listed twice, skip the topology and replication refusals. Such a node also looks like two
+    # separate clusters, and only the cause should be reported.
     has_clone = any(problem.urgency is Urgency.CLONE for problem in refusals)
     if not has_clone:
         to_confirm = adopted.unconfirmed.difference(seen_before)
@@ -104,7 +107,7 @@ def examine(
             refusals += preflight.replication_refusals(primary_of, views, topology.nodes)
     if not away and not views.fresh:
         urgent = rescue.urgent_problems(views, ids={})
-        # If a replica is about to take over, wait for it.
+        # Do not refuse because of a transient problem. If a replica is about to take over, the run waits.
         lasting = tuple(problem for problem in urgent if not problem.transient)
         refusals = prioritize(lasting + refusals)
     refusals = tuple(with_merge_caution(problem, views) for problem in refusals)
@@ -134,7 +137,7 @@ def examine(
 
 
 def _adopt_fresh_nodes(topology: Topology, views: Views) -> Adoption:
-    """Return the target for empty nodes that know no other node, so that there is nothing to keep."""
+    """Return the target for fresh nodes. They are empty and know no other node, so nothing has to be kept."""
     target = place_nodes(topology, formats=mixed_formats(views))
     warnings = (*target.warnings, *failover_warnings(target.primary_of, views))
     return Adoption(target._replace(warnings=warnings))
@@ -148,8 +151,8 @@ def mid_run_problems(
     `ids` has the nodes' IDs at the start of the run. A node whose ID has changed is a new, empty node, and
     the other nodes still list the old ID. `problems` come from the current look.
 
-    `acted` means that the run has already changed something. All problems then count as node failures,
-    because a refusal's exit status promises that nothing was changed.
+    `acted` means that the run has already changed something. All problems then get the exit status of a node
+    failure, because a refusal's exit status promises that nothing was changed.
     """
     replaced = [view for name, view in views.items() if name in ids and ids[name] != view.id]
     replaced_problems = [_replaced_problem(view, ids[view.name], views) for view in replaced]

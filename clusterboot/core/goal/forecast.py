@@ -1,6 +1,7 @@
-"""Predicts the cluster that a run leaves behind, by playing the run through on the nodes' places. Pure.
+"""Predicts the cluster after a run, by simulating how the run's steps change the nodes' places. Pure.
 
-The first plan is not enough. A run plans again after each stage, and may then find more or different steps.
+Simulating the first plan is not enough. A run plans again after each stage, and may then find more or
+different steps.
 """
 
 from __future__ import annotations
@@ -20,7 +21,8 @@ from clusterboot.core.results import Forecast, RollResult
 from clusterboot.core.safety.leaving import Leaver
 from clusterboot.topology import Topology
 
-# Draining 1,000 primaries by halves takes 10 stages, and the other kinds of step a few more.
+# Max stages to simulate. One stage drains up to half of the primaries, so draining 1,000 primaries takes 10
+# stages. The other kinds of step add a few more.
 _MAX_STAGES = 40
 
 
@@ -62,18 +64,19 @@ def forecast_takeover(
 ) -> Forecast:
     """Return the members before and after a run that begins with `takeovers`.
 
-    `topology` includes the retiring members, and `views` also the unlisted ones. `names` has the names of the
-    members that do not answer, by ID.
+    `topology` includes the retiring members. `views` also includes the members that the topology does not
+    list. `names` maps the ID of each member that does not answer to its name.
     """
     before, down = _members(views, names)
     places = apply_steps(before, takeovers)
     places |= {name: FRESH for name in down if not places[name].slots}
-    # A member without a name appears in `before` under its ID.
+    # Collect both the IDs and the names of the gone members, because `before` may list a member under either.
     gone = set(topology.gone)
     gone |= {names[id_] for id_ in topology.gone if id_ in names}
     unlisted = tuple(name for name in before if name not in topology.names and name not in gone)
     only_takeovers = Forecast(before, after=places, down=down, steps=tuple(takeovers), unlisted=unlisted)
-    # The run continues only if the topology lists exactly the working members, and these own all the slots.
+    # The run stops after the takeovers, unless the topology lists exactly the working members and the working
+    # members own all the slots.
     silent = set(topology.names) - views.keys()
     if unlisted or silent or any(places[name].slots for name in down):
         return only_takeovers
@@ -90,7 +93,11 @@ def forecast_takeover(
 
 
 def forecast_roll(planned: RollResult) -> Forecast:
-    """Return the members before and after `roll`. An emptied primary may get other slots back."""
+    """Return the members before and after `roll`.
+
+    If `roll` empties a primary, that primary may get different slots back. The slots in the forecast are then
+    only an estimate.
+    """
     before = {}
     for row in planned.nodes:
         before[row.name] = Place(role=row.role or "primary", primary=row.primary, slots=row.slots)
@@ -109,7 +116,8 @@ def _members(views: Views, known_names: Mapping[str, str]) -> tuple[dict[str, Pl
             names[peer.id] = peer.address if peer.ip else peer.id
     names |= known_names
     for id_, name in names.items():
-        if name in views:  # a node that came back empty has taken this member's name
+        if name in views:
+            # A node that came back empty has taken this member's name, so list the member under its ID.
             names[id_] = id_
     names |= views.name_by_id
     lines = []
@@ -122,7 +130,7 @@ def _members(views: Views, known_names: Mapping[str, str]) -> tuple[dict[str, Pl
     for line in lines:
         name = names[line.id]
         if line.primary_id:
-            primary = names.get(line.primary_id, line.primary_id)  # its ID if it has no name
+            primary = names.get(line.primary_id, line.primary_id)  # use the ID if the primary has no name
             places[name] = Place("replica", primary)
         else:
             places[name] = Place("primary", slots=line.slots)
@@ -133,18 +141,19 @@ def _members(views: Views, known_names: Mapping[str, str]) -> tuple[dict[str, Pl
 def _play_stages(
     topology: Topology, current: Places, views: Views, contents: SlotUsage
 ) -> tuple[Places, tuple[Step, ...]]:
-    """Return the places of the nodes that stay after --rebalance, and the steps that lead there."""
+    """Simulate --rebalance. Return the final places of the nodes that stay, and the steps that it takes."""
     formats = mixed_formats(views)
     done: list[Step] = []
     removal_pending = bool(topology.leaving or topology.gone)
     for _ in range(_MAX_STAGES):
         final = final_target(topology, current, formats, rebalance=True)
-        # As in a real run, new nodes join and the first stage follows without a new plan.
+        # As in a real run, one plan covers both the joining of new nodes and the first stage after that.
         places = next_target(topology, current, final).places
         stages = plan_stages(topology, current, final, leavers=(), views=views, contents=contents)
         if stages:
-            # Each failover is a stage, but planning again after each would be slow for hundreds of shards.
-            # The first one does need a new plan, in which the nodes that have just joined may take over.
+            # Apply all failovers at once. Each failover is a stage of its own, but planning again after each
+            # one would be slow for hundreds of shards. The run's first stage is the exception. A new plan
+            # must follow it, because the nodes that have just joined may take over in that plan.
             failovers = [step for step in chain.from_iterable(stages) if isinstance(step, Failover)]
             is_first_stage = not done
             steps: Sequence[Step] = stages[0]
@@ -162,9 +171,10 @@ def _play_stages(
 
 
 def fixed_places(topology: Topology, places: Places) -> dict[str, Place]:
-    """Return the places that a look would find taken, in the order of `Situation.current`.
+    """Return what `Situation.current` would contain if the nodes were in `places`, in the same order.
 
-    A primary without slots is still free to take any place, unless it has a replica that stays.
+    A primary without slots is left out, because it is still free to take any place. The exception is a
+    primary that has a replica that stays, or a retiring primary that has any replica.
     """
     fixed = {name: place for name, place in places.items() if place.slots}
     for name, place in places.items():
@@ -181,7 +191,7 @@ def fixed_places(topology: Topology, places: Places) -> dict[str, Place]:
 
 
 def apply_steps(before: Places, steps: Iterable[Step]) -> dict[str, Place]:
-    """Return the places after the steps that change roles or move slots."""
+    """Return the places after `steps`. Only steps that change roles or move slots have an effect."""
     places = dict(before)
     for step in steps:
         match step:
@@ -191,7 +201,8 @@ def apply_steps(before: Places, steps: Iterable[Step]) -> dict[str, Place]:
                     places[name] = Place("replica", node)
                 places[node] = inherited
             case TakeOver(node):
-                # The step's `peer` may by now be the name of an empty server at the lost primary's address.
+                # Find the lost primary through the replica's place, not through the step's `peer`. By now,
+                # `peer` may be the name of an empty server at the lost primary's address.
                 lost = places[node].primary or node
                 inherited = places[lost]
                 for name in _shard_of(lost, places):

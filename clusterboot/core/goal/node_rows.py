@@ -16,7 +16,7 @@ def node_rows(
     topology: Topology, views: Views, verdict: Verdict, ids: Mapping[str, str]
 ) -> tuple[NodeRow, ...]:
     """Return a row for each node in the topology, based on what the nodes report about themselves."""
-    names = {node_id: name for name, node_id in ids.items()}
+    name_by_id = {node_id: name for name, node_id in ids.items()}
     unseen_by: dict[str, list[str]] = {}
     for name, health in verdict.nodes.items():
         for peer in health.unseen:
@@ -38,7 +38,7 @@ def node_rows(
         used, limit = memory_and_limit(view)
         primary = None
         if me.primary_id:
-            primary = names.get(me.primary_id, me.primary_id)  # its ID if it has no name
+            primary = name_by_id.get(me.primary_id, me.primary_id)  # use the ID if the primary has no name
         health = verdict.nodes.get(node.name)
         return NodeRow(
             name=node.name,

@@ -1,8 +1,8 @@
 """Chooses the nodes to promote or demote to reach the topology's number of primaries. Pure.
 
-Only the `primaries` key changes the number of primaries with slots. `replicas` also implies a number of
-primaries, but that number is not enforced. It drops when a dead node is removed from the topology, so
-enforcing it would drain a healthy primary.
+Only the topology's `primaries` key changes the number of primaries with slots. The `replicas` key also
+implies a number of primaries, but that number is not enforced. The implied number drops when a dead node is
+removed from the topology, so enforcing it would drain a healthy primary.
 
 After an interrupted run, the next run chooses the same nodes.
 """
@@ -21,8 +21,8 @@ from clusterboot.topology import Node, Topology
 def additional_primaries(topology: Topology, current: Places, shards: int) -> list[str]:
     """Return the replicas that the topology lists as primaries and that can each start a new shard.
 
-    `shards` is the current number of shards, which limits how many can be added. A replica is left out if the
-    topology gives it most of its primary's slots, because it should take over by failover instead.
+    `shards` is the current number of shards, which limits how many shards can be added. A replica is left out
+    if the topology gives it most of its primary's slots. Such a replica should take over by failover instead.
     """
     if not topology.primaries:
         return []
@@ -50,14 +50,16 @@ def surplus_primaries(
 ) -> list[str]:
     """Return the primaries that have to become replicas because there are too many.
 
-    `successors` maps each current primary to the node that will lead its shard, which may be itself. It omits
-    shards that are being dissolved anyway. `planned` has the primaries in the layout for fresh nodes.
+    `successors` maps each current primary to the node that will lead its shard. A primary that keeps its role
+    maps to itself. Shards that are being dissolved anyway are omitted. `planned` has the primaries that the
+    layout for fresh nodes would have.
     """
     declared = declared_primaries(topology)
     to_promote = _replicas_to_promote(topology, current, successors)
     too_many = len(successors) + len(to_promote) - primary_count(topology)
     undeclared = [name for name, successor in successors.items() if successor not in declared]
-    # A primary without slots gives way to a new node that is listed as a primary, even without `primaries`.
+    # If the topology lists a new node as a primary, a primary without slots is demoted to make room for it.
+    # This happens even if the topology does not set `primaries`.
     joining_count = len(declared - current.keys())
     too_many_once_joined = max(0, too_many + joining_count)
     demote_count = min(joining_count, too_many_once_joined)
@@ -91,9 +93,10 @@ def surplus_primaries(
 def spare_replicas(
     topology: Topology, current: Places, successors: Mapping[str, str], planned: Collection[str]
 ) -> list[str]:
-    """Return the replicas that become additional primaries, in order. New nodes are used before replicas.
+    """Return the replicas that become additional primaries, in order.
 
-    The arguments are those of `surplus_primaries`.
+    Replicas that the topology lists as primaries come first. Other replicas are used only if there are not
+    enough new nodes. The arguments are those of `surplus_primaries`.
     """
     if not topology.primaries:
         return []
@@ -106,7 +109,7 @@ def spare_replicas(
     spare.sort(key=lambda node: _rank(node, planned))
     replica_counts = Counter(current[node.name].primary for node in topology.nodes if node.name in others)
     missing_count = primary_count(topology) - len(taken)
-    # Use only as many barred replicas as it takes.
+    # Barred replicas have cluster-replica-no-failover yes. Use them only if there are too few other replicas.
     barred_worst_first = [node for node in reversed(spare) if node.name in topology.barred]
     excess = max(0, len(spare) - missing_count)
     unwanted = barred_worst_first[:excess]
@@ -120,14 +123,14 @@ def spare_replicas(
 def primaries_key_text(topology: Topology, places: Places) -> str:
     """Return text such as "'primaries: 3' in the topology", for the number of primaries in `places`.
 
-    If that number is not valid for this topology, the nearest valid value is used.
+    If that number is not valid for this topology, the text has the nearest valid value.
     """
     primaries = sum(1 for place in places.values() if place.role == "primary")
     return f"'primaries: {primaries_value(topology, primaries)}' in the topology"
 
 
 def more_primaries_hint(topology: Topology, places: Places) -> str:
-    """Return the topology edit that lets --rebalance promote the replicas that are listed as primaries."""
+    """Return a hint to set `primaries` so that --rebalance can promote the replicas listed as primaries."""
     after_promotion = dict(places)
     for name in declared_primaries(topology):
         after_promotion[name] = Place("primary")
@@ -150,7 +153,7 @@ def primaries_value(topology: Topology, primaries: int) -> int:
 
 
 def _rank(node: Node, planned: Collection[str]) -> tuple[float, int]:
-    """Sort the best primaries first: by weight, then those that are primaries in the fresh layout."""
+    """Return a sort key that puts the highest weight first. On a tie, the `planned` primaries come first."""
     unplanned_penalty = 0 if node.name in planned else 1
     return -node.weight, unplanned_penalty
 
@@ -181,7 +184,7 @@ def _pick_spares(
         ranks = {node.name: rank(node) for node in spare}
         lowest = min(ranks.values())
         best = [node for node in spare if ranks[node.name] == lowest]
-        # Pick from the host with the fewest candidates first, because later picks may leave it with none.
+        # On a tie, pick from the host with the fewest candidates. Later picks may leave that host with none.
         candidates_per_host = Counter((node.zone, node.host) for node in best)
         picked = min(best, key=lambda node: candidates_per_host[node.zone, node.host])
         spare.remove(picked)

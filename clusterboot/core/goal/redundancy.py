@@ -1,7 +1,9 @@
-"""Warnings about the redundancy that a run gives up, each with a topology edit that keeps it. Pure.
+"""Warns if a run gives up redundancy, and suggests a topology edit that keeps the redundancy. Pure.
 
-A rule compares the places before and after the run, so it is silent about weaknesses that already exist. An
-edit is suggested only if planning with it satisfies the rule, whether it is made before the run or after.
+Each rule compares the places before and after the run, so it is silent about weaknesses that already exist.
+
+An edit is suggested only if a plan for the edited topology satisfies the rule. That must be true whether the
+user makes the edit before the run or after the run.
 """
 
 from __future__ import annotations
@@ -21,7 +23,8 @@ from clusterboot.core.results import Forecast
 from clusterboot.errors import Kind, Problem, warning
 from clusterboot.topology import Node, Topology
 
-_MIN_PRIMARIES = 3  # with fewer, the others are not a majority when one fails
+# With fewer primaries than this, the survivors are not a majority when one primary fails.
+_MIN_PRIMARIES = 3
 
 _Rule = Callable[[Topology, Places, Places], Problem | None]
 
@@ -37,7 +40,7 @@ def redundancy_warnings(topology: Topology, forecast: Forecast) -> Iterator[Prob
             before[name] = place
     served_count = sum(len(place.slots) for place in before.values())
     assigned_slots = union(place.slots for place in forecast.before.values())
-    # Unless each assigned slot has exactly one working owner, the cluster is failing over.
+    # Warn only if each assigned slot has exactly one working owner. Otherwise, the cluster is failing over.
     if not served_count or served_count != len(assigned_slots):
         return
     for rule, purpose in _RULES.items():
@@ -73,12 +76,12 @@ def _too_few_replicas(topology: Topology, before: Places, after: Places) -> Prob
     old_replicas = _replica_counts(before)
     new_replicas = _replica_counts(after)
     wanted = max(1, topology.replicas)
-    # A new shard gets its keys from the existing ones, so it is compared with them.
+    # A new shard gets its keys from the existing shards, so compare it with their highest replica count.
     highest_old_count = max(old_replicas.values())
     lacking = []
     for name, count in new_replicas.items():
         old_place = before.get(name, FRESH)
-        # A promoted replica is compared with its former primary, and any other node with itself.
+        # For a promoted replica, use its former primary's old replica count. Any other node uses its own.
         former_primary = old_place.primary or name
         former_count = old_replicas.get(former_primary, highest_old_count)
         if count < min(wanted, former_count):
@@ -126,7 +129,7 @@ def _fatal_domains(places: Places, domains: Mapping[str, str]) -> Iterator[str]:
     owners_by_domain = Counter(domains[name] for name in owners if name in domains)
     for domain, count in owners_by_domain.items():
         survivors = len(owners) - count
-        if survivors <= count:  # they are not a majority
+        if survivors <= count:  # the survivors are not a majority
             yield f"{domain}, which has {count} of {len(owners)} primaries"
     with_replica_elsewhere = set()
     for name, place in places.items():
@@ -137,7 +140,7 @@ def _fatal_domains(places: Places, domains: Mapping[str, str]) -> Iterator[str]:
             yield f"{domains[name]}, which has {name} and all its replicas"
 
 
-# Each rule with the first words of its hint.
+# Maps each rule to the first words of its hint.
 _RULES: Mapping[_Rule, str] = {
     _too_few_primaries: "to have 3",
     _too_few_replicas: "to have enough replicas",
@@ -146,12 +149,13 @@ _RULES: Mapping[_Rule, str] = {
 
 
 def _keeping_edits(rule: _Rule, topology: Topology, before: Places, after: Places) -> Iterator[str]:
-    """Yield up to two topology edits that satisfy `rule`: one with the same nodes, and one with more."""
+    """Yield up to two topology edits that satisfy `rule`: one keeps the same nodes, and one adds nodes."""
     old_replicas = _replica_counts(before)
     old_count = len(old_replicas)
     new_count = len(_replica_counts(after))
     fewest_primaries = min(old_count, _MIN_PRIMARIES)
-    enough_primaries = max(new_count, fewest_primaries)  # a number that gives up no failover
+    # With this many primaries, a cluster that can fail over now can still do so after the run.
+    enough_primaries = max(new_count, fewest_primaries)
     shard_size = len(after) // enough_primaries
     replicas_that_fit = max(0, shard_size - 1)
     with_same_nodes = [
@@ -180,7 +184,7 @@ def _keeping_edits(rule: _Rule, topology: Topology, before: Places, after: Place
             if _satisfies(rule, edited, before, after, wanted_replicas=topology.replicas):
                 working.append(edited)
                 break
-    # An edit that lowers `replicas` gives up something else, so it comes last.
+    # List an edit that lowers `replicas` last, because it gives up another kind of redundancy.
     keeping_replicas = [edited for edited in working if edited.replicas >= topology.replicas]
     lowering_replicas = [edited for edited in working if edited.replicas < topology.replicas]
     for edited in keeping_replicas + lowering_replicas:
@@ -188,7 +192,10 @@ def _keeping_edits(rule: _Rule, topology: Topology, before: Places, after: Place
 
 
 def _satisfies(rule: _Rule, edited: Topology, before: Places, after: Places, *, wanted_replicas: int) -> bool:
-    """Whether the `edited` topology is valid, and satisfies `rule` both before the run and after it."""
+    """Whether `edited` is a valid topology that satisfies `rule`.
+
+    The user may make the edit before the run or after the run, so the rule must be satisfied in both cases.
+    """
     staying = edited.without_leaving
     if edited.primaries:
         nearest_valid = primaries_value(staying, edited.primaries)
@@ -202,7 +209,8 @@ def _satisfies(rule: _Rule, edited: Topology, before: Places, after: Places, *, 
         fewest_replicas = min(_replica_counts(if_edited_before).values())
         if fewest_replicas < edited.replicas:
             return False  # retiring nodes is refused if it leaves too few replicas
-    # Judge by the original `replicas`, so that merely lowering it does not satisfy the rule.
+    # Apply the rule with the original value of `replicas`. Otherwise, lowering that value would be enough to
+    # satisfy the rule.
     wanted = edited._replace(replicas=wanted_replicas)
     for outcome in (if_edited_before, if_edited_after):
         if rule(wanted, before, outcome) or _too_few_primaries(wanted, before, outcome):
@@ -226,7 +234,7 @@ def _describe_edit(topology: Topology, edited: Topology) -> str:
 
 
 def _outcome(topology: Topology, places: Places) -> Places:
-    """Return the roles and shares that --rebalance aims for, or nothing if it cannot assign all slots."""
+    """Return the places that --rebalance aims for, or an empty dict if it cannot assign all slots."""
     current = fixed_places(topology, places)
     final = final_target(topology, current, formats={}, rebalance=True)
     _, wanted = slots_owned_and_wanted(topology, current, final)

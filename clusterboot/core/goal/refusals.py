@@ -1,8 +1,8 @@
 """Rules that explain why a cluster cannot be changed to match its topology. Pure.
 
-Refusals that follow from the nodes alone, whatever the topology says, are in `safety/preflight`. The rules
-here do not apply to fresh nodes, or while a node does not answer. With `slots: none`, only the rules in
-`_MEET_RULES` apply.
+Some refusals follow from the nodes alone, whatever the topology says. Those are in `safety/preflight`. The
+rules here are skipped if all nodes are fresh and `retire` is empty. They are also skipped while a node does
+not answer. With `slots: none`, only the rules in `_MEET_RULES` apply.
 """
 
 from __future__ import annotations
@@ -27,7 +27,8 @@ from clusterboot.errors import Problem, refusal
 def topology_refusals(situation: Situation) -> tuple[tuple[Problem, ...], frozenset[Problem]]:
     """Return all refusals, and the subset that a second look has to confirm.
 
-    A failover can briefly trigger that subset, because nodes are not read at the same moment and may stall.
+    A normal failover can briefly cause the refusals in that subset, because the nodes are not all read at the
+    same moment, and a node may stall.
     """
     rules = _MEET_RULES if situation.topology.slots == "none" else _RULES
     problems: list[Problem] = []
@@ -57,7 +58,11 @@ def _fenced_source(situation: Situation) -> Iterator[Problem]:
 
 
 def _orphaned_replicas(situation: Situation) -> Iterator[Problem]:
-    """Refuse replicas without a primary. If they replicate each other, promoting one of them is enough."""
+    """Refuse if any replica has no primary.
+
+    The refusal names only the replica with the most keys. If such replicas replicate each other, promoting
+    one of them is enough.
+    """
     views = situation.views
     orphans = situation.orphans
     if not orphans:
@@ -80,7 +85,7 @@ def _orphaned_replicas(situation: Situation) -> Iterator[Problem]:
 
 
 def _importing_replicas(situation: Situation) -> Iterator[Problem]:
-    """Refuse to make a replica of a node that is importing its first slots, because it may have keys."""
+    """Refuse to turn a node into a replica while it imports its first slots, because it may have keys."""
     for name, view in situation.views.items():
         place = situation.target.places[name]
         would_become_replica = not view.me.is_replica and place.role == "replica"
@@ -96,14 +101,14 @@ def _importing_replicas(situation: Situation) -> Iterator[Problem]:
 def _busy_slots(situation: Situation) -> Iterator[Problem]:
     """Refuse to assign slots to a node that still lists a former owner for them.
 
-    Nodes announce only the slots that they own. So if the owner runs DELSLOTS, other nodes never learn of it.
-    They reject ADDSLOTS (`Slot N is already busy`) until they also get a DELSLOTS. This rule does not apply
-    to --rebalance, which assigns the slots to the node that has their keys.
+    Nodes announce only the slots that they own. So if an owner runs DELSLOTS, the other nodes never learn
+    that it gave up the slots. They reject ADDSLOTS (`Slot N is already busy`) until they also get a DELSLOTS.
+    This rule does not apply to --rebalance, which assigns the slots to the node that has their keys.
     """
     if situation.rebalance:
         return
     views = situation.views
-    # Nodes are not read at the same moment, so a moving slot may briefly appear to have no owner.
+    # Ignore moving slots. Nodes are not read at the same moment, so such a slot may appear to have no owner.
     moving = union(view.me.open_slots for view in views.values())
     for name, view in views.items():
         missing = situation.target.places[name].slots - view.me.slots
@@ -119,8 +124,8 @@ def _busy_slots(situation: Situation) -> Iterator[Problem]:
                 continue
             reporters = [other for other, line in views.lines_about(peer.id).items() if line.slots & busy]
             hint = f"clear them with CLUSTER DELSLOTS on {join_words(reporters)}, then retry"
-            # Suggest the former owner only if it does not list the slots under another node. If it does,
-            # it also rejects them as busy.
+            # Suggest ADDSLOTS on the former owner only if it does not list the slots under another node.
+            # Otherwise, the former owner would also reject the slots as busy.
             if not any(line.slots & busy for line in views[owner].peers):
                 hint = f"assign them to {owner} again with CLUSTER ADDSLOTS, or {hint}"
             message = (
@@ -134,7 +139,9 @@ def _keys_without_slots(situation: Situation) -> Iterator[Problem]:
     views = situation.views
     any_slot_served = any(peer.slots for peer in views.lines)
     if any_slot_served and situation.rebalance:
-        return  # once all nodes have met, the keys are moved to the slot owners or compared with theirs
+        # Once all nodes have met, --rebalance moves such keys to the slot owners, or compares them with the
+        # owners' copies.
+        return
     for name, view in views.items():
         may_have_keys = view.me.slots or view.me.is_replica or view.me.has_open_slots
         if may_have_keys or not view.key_count:
@@ -145,7 +152,7 @@ def _keys_without_slots(situation: Situation) -> Iterator[Problem]:
             hint = f"run '{REBALANCE}' with this topology to merge its keys into the cluster"
             yield refusal("keys-without-slots", message, name, hint=hint, commands=(REBALANCE,))
         else:
-            # The node claims the slots when it loads the keys (verifyClusterConfigWithData).
+            # When a node loads its keys at startup, it claims their slots (verifyClusterConfigWithData).
             step = f"run SAVE on {name} and restart it, so that it claims the slots of its keys"
             hint = "rerun the same command; or, instead of restarting the node, remove it from 'nodes'"
             yield refusal("keys-without-slots", message, name, hint=hint, server_steps=step)
@@ -160,7 +167,7 @@ def _load_not_tracked(situation: Situation) -> Iterator[Problem]:
 
 
 def _unpromotable_replicas(situation: Situation) -> Iterator[Problem]:
-    """Refuse replicas that the topology lists as primaries if there is no primary that they can replace."""
+    """Refuse if the topology lists a replica as a primary, but the replica has no primary to replace."""
     if not situation.rebalance:
         return
     declared = declared_primaries(situation.topology.without_leaving)
@@ -180,7 +187,8 @@ def _failing_members(situation: Situation) -> Iterator[Problem]:
     views = situation.views
     if not situation.stages:
         return
-    # Members that have lost each other's addresses flag each other until the run's MEETs, which come first.
+    # Do not refuse if members have lost each other's addresses. They flag each other as failing only until
+    # the run sends its MEETs, and the MEETs come before the stages.
     groups_with_links = connected_groups(views)
     groups_ignoring_links = connected_groups(views, connected=False)
     needs_meets = len(groups_with_links) > len(groups_ignoring_links)
@@ -201,7 +209,8 @@ def _failing_members(situation: Situation) -> Iterator[Problem]:
 
 def _too_many_leave(situation: Situation) -> Iterator[Problem]:
     topology = situation.topology
-    # With `primaries`, the topology says what remains, and each stage drains at most half of the primaries.
+    # This rule does not apply if the topology sets `primaries`. The topology then says how many primaries
+    # remain, and each stage drains at most half of the primaries.
     if not situation.stages or topology.primaries:
         return
     drained = situation.final.drained
@@ -252,12 +261,12 @@ def _writes_would_stop(situation: Situation) -> Iterator[Problem]:
     at_end = Counter(situation.final.placement.primary_of.values())
     fewest = _fewest_replicas(situation, at_end)
     needed = {name: to_int(view.config.get("min-replicas-to-write", "")) for name, view in views.items()}
-    # A primary that already rejects writes is reported as a reason why the cluster is not Ready.
+    # Skip a primary that already rejects writes. It is reported as a reason why the cluster is not Ready.
     blocked = [name for name in fewest if fewest[name] < needed[name] and not views[name].lacks_replicas]
     if not blocked:
         return
     new_minimum = min(fewest[name] for name in blocked)
-    # Include replicas, because any of them may be promoted.
+    # The hint lowers the setting on replicas too, because any replica may be promoted.
     stricter = [name for name in views if needed[name] > new_minimum]
     message = f"{join_few(blocked)} would drop below min-replicas-to-write and reject all writes."
     step = "if every write has to reach a replica, add nodes to the topology instead, and stop here"
@@ -278,10 +287,14 @@ def _writes_would_stop(situation: Situation) -> Iterator[Problem]:
 
 
 def _fewest_replicas(situation: Situation, at_end: Counter[str]) -> dict[str, int]:
-    """Return the fewest replicas that each final slot owner has, midway through the stages or `at_end`."""
+    """Return the lowest number of replicas that each final slot owner has during or after the stages.
+
+    `at_end` has each primary's number of replicas after the stages.
+    """
     final = situation.final
     current = situation.current
-    # Replicas are promoted first, and only then do other replicas join their former shards.
+    # A shard may have fewer replicas midway than at the end. Its promoted replicas leave first, and other
+    # replicas join the shard only afterward.
     midway = Counter(place.primary for name, place in current.items() if name not in final.promoted)
     losing_replicas = {current[name].primary for name in final.promoted}
     fewest: dict[str, int] = {}
@@ -312,5 +325,5 @@ _RULES: tuple[Rule, ...] = (
     _too_few_replicas_left,
     _writes_would_stop,
 )
-# Problems from these rules count only if a second look confirms them.
+# The refusals from these rules apply only if a second look confirms them.
 _RULES_TO_CONFIRM: tuple[Rule, ...] = (_outranked_owners, _orphaned_replicas, _busy_slots, _failing_members)
