@@ -1,6 +1,7 @@
-"""The facts that the rules use: the cluster's current layout, and the one that its topology wants. Pure.
+"""The facts behind refusals and warnings: the current layout, and the layout that the topology wants. Pure.
 
-Roles and slots in the topology describe the initial layout. A later failover or replica move is kept.
+The roles and slots in the topology describe the initial layout. If a failover happens later, or a replica
+moves to another primary, that change is kept.
 """
 
 from __future__ import annotations
@@ -23,10 +24,12 @@ from clusterboot.topology import Topology
 class Situation:
     """The current and planned places of all nodes. A place is a node's role, primary and slots.
 
-    `current` has the current places. `fresh` is the layout that fresh nodes would get, `target` the layout
-    to reach next, and `final` the final layout. `stages` has the steps that `--rebalance` takes from
-    `target` to `final`, stage by stage. `orphans` has the replicas whose replication chain leads to no
-    primary, each with the node that it replicates.
+    `current` has the current places. `fresh` is the layout that fresh nodes would get. `target` is the layout
+    to reach next, and `final` is the final layout. `stages` has the steps that `--rebalance` takes from
+    `target` to `final`, stage by stage.
+
+    An orphan is a replica whose replication chain leads to no primary. `orphans` maps each orphan to the node
+    that it replicates, or to None if that node is unknown.
     """
 
     def __init__(
@@ -56,7 +59,7 @@ class Situation:
 
     @property
     def staying(self) -> Places:
-        """The places of the members that stay; with `--rebalance`, their places once it has finished."""
+        """The places of the members that stay: final places with `--rebalance`, otherwise current places."""
         places = self.final.placement.places if self.rebalance else self.current
         return {name: places[name] for name in self.current if name not in self.topology.leaving}
 
@@ -72,7 +75,10 @@ class Situation:
 
     @property
     def mid_failover(self) -> bool:
-        """Whether two nodes own the same slot, because a former primary does not yet know it was replaced."""
+        """Whether two nodes claim the same slot.
+
+        That happens while a former primary does not yet know that it was replaced.
+        """
         owned = [place.slots for place in self.current.values()]
         claim_count = sum(len(slots) for slots in owned)
         distinct_slots = union(owned)
@@ -93,9 +99,11 @@ def _keep_primaries_with_keys(target: Placement, views: Views) -> Placement:
 def current_places(topology: Topology, views: Views) -> tuple[dict[str, Place], dict[str, str | None]]:
     """Return the current places of the nodes that already have a role, and the orphaned replicas.
 
-    Those nodes are primaries that own slots, replicas of the topology's nodes, and those replicas'
-    primaries. An orphan is a replica whose replication chain leads to no primary. It gets no place, because
-    clusterboot never promotes such a replica. `preflight` refuses replicas of nodes outside the topology.
+    A node already has a role if it owns slots, if it replicates one of the topology's nodes, or if it is the
+    primary of such a replica. `preflight` refuses replicas of nodes outside the topology.
+
+    An orphan is a replica whose replication chain leads to no primary. An orphan gets no place, because
+    clusterboot never promotes such a replica.
     """
     replicas = (view for view in views.values() if view.me.is_replica)
     # A replica maps to None if its primary is unknown or has no view.
@@ -116,12 +124,13 @@ def current_places(topology: Topology, views: Views) -> tuple[dict[str, Place], 
             places[name] = Place("replica", root)
             places.setdefault(root, Place("primary"))
             continue
-        # The chain ends at a replica: either its primary has no view, or the chain is a loop.
+        # The chain ends at `root`, a replica. Either the primary of `root` has no view, or the chain loops.
         gone = _line_of_primary(views[root])
         if gone is not None:
             unserved = gone.slots - views.served_slots
             if unserved:
-                # The primary is gone, so a replica should take over. It may have the last copy of the keys.
+                # The primary is gone, so one of its replicas should take over. That replica may have the last
+                # copy of the keys.
                 successor = successor_of(gone.id, views) or views[root]
                 if successor.name == name:
                     places[name] = Place("primary", slots=unserved)
@@ -135,14 +144,14 @@ def current_places(topology: Topology, views: Views) -> tuple[dict[str, Place], 
 
 
 def _line_of_primary(replica: View) -> Peer | None:
-    """Return a replica's CLUSTER NODES line for its primary, or None if it does not know its primary."""
+    """Return the primary's line in a replica's CLUSTER NODES, or None if the replica has no such line."""
     return replica.line_for(replica.me.primary_id or "")
 
 
 def root_primary(name: str, primaries: Mapping[str, str | None]) -> str:
     """Return the primary at the top of a replica chain; `primaries` maps each replica to its primary.
 
-    If the chain is a loop, or a replica in it maps to None, return its last replica instead.
+    If the chain is a loop, or if a replica in the chain maps to None, return the chain's last replica.
     """
     visited = {name}
     root = name

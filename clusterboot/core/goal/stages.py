@@ -1,13 +1,18 @@
 """Plans the stages that `--rebalance` goes through to make a cluster match its topology. Pure.
 
-    failovers → spare replicas become primaries → replicas change primaries → on Valkey, dead primaries are
-    forgotten → slots move → drained primaries and their replicas follow other primaries → retiring members
-    are removed
+1. Replicas replace primaries by failover.
+2. Spare replicas become primaries.
+3. Replicas change primaries.
+4. On Valkey, dead primaries are forgotten.
+5. Slots move.
+6. Drained primaries and their replicas become replicas of other primaries.
+7. Retiring members are removed.
 
-Each stage is planned from a new look, once all nodes agree on the previous stage, so no state has to be kept.
+Once all nodes agree on the result of a stage, the next stage is planned from a new look. So no state has to
+be kept between stages.
 
-There are two target layouts. The final target has the topology's roles and members. The next target comes
-before the stages: live nodes stay as they are, and new nodes go straight to their final places.
+There are two target layouts. The final target has the topology's roles and members. The next target is
+reached before the stages begin: live nodes stay as they are, and new nodes go straight to their final places.
 """
 
 from __future__ import annotations
@@ -45,8 +50,8 @@ class FinalTarget(NamedTuple):
     """The final roles of the nodes that stay, and how they get there.
 
     `successors` maps primaries to the replicas that replace them. `drained` has the primaries that give up
-    all their slots, and `promoted` the replicas that become additional primaries, in order. `placement` has
-    the slots as they are currently served.
+    all their slots. `promoted` has the replicas that become additional primaries, in order. `placement` has
+    the final roles, but its slots are still in the shards that serve them now.
     """
 
     placement: Placement
@@ -59,9 +64,10 @@ def final_target(topology: Topology, current: Places, formats: RdbFormats, *, re
     """Return the final places of the nodes that stay, given the `current` places of all nodes.
 
     A replica replaces its primary if the primary is retiring and there would otherwise be too few primaries.
-    Without `rebalance`, all other roles are kept. With `rebalance`, a replica also replaces a primary if the
-    topology swaps their roles, even between shards, and the number of primaries changes to match the
-    topology.
+    Without `rebalance`, all other roles are kept.
+
+    With `rebalance`, a replica also replaces a primary if the topology swaps their roles, even if the two are
+    in different shards. In addition, the number of primaries changes to match the topology.
     """
     staying = topology.without_leaving
     ineligible = set(topology.leaving)
@@ -82,7 +88,7 @@ def final_target(topology: Topology, current: Places, formats: RdbFormats, *, re
     successors = {old: new for old, new in successors.items() if old not in surplus}
 
     demoted = {*outgoing, *surplus} - topology.leaving
-    # A demoted primary with a successor has a place, as that successor's replica.
+    # A demoted primary is unplaced only if it has no successor. Otherwise it becomes its successor's replica.
     unplaced = topology.leaving | (demoted - successors.keys())
     without_successor = (name for name in unplaced if name not in successors)
     drained = {name for name in without_successor if current.get(name, FRESH).slots}
@@ -96,7 +102,8 @@ def final_target(topology: Topology, current: Places, formats: RdbFormats, *, re
     if rebalance:
         placement = _spread_replicas(staying, placement, formats)
 
-    # The replicas of a dissolved shard had no fixed place, so some of them may have become primaries.
+    # The replicas of a dissolved shard had no fixed place, so `place_nodes` may have made some of them
+    # primaries. Those replicas have to be promoted too.
     promoted = list(spares)
     already_chosen = {*spares, *successors.values()}
     for name, place in placement.places.items():
@@ -110,7 +117,10 @@ def final_target(topology: Topology, current: Places, formats: RdbFormats, *, re
 def _places_after_failovers(
     current: Places, successors: Mapping[str, str], unplaced: Collection[str]
 ) -> dict[str, Place]:
-    """Return the places once `successors` have taken over, without `unplaced` nodes and their replicas."""
+    """Return the places once `successors` have taken over.
+
+    The result omits the `unplaced` nodes, and any replica that would still replicate one of them.
+    """
     predecessors = {new: old for old, new in successors.items()}
     places: dict[str, Place] = {}
     for name, place in current.items():
@@ -133,10 +143,12 @@ def _choose_successors(
 ) -> dict[str, str]:
     """Return the replicas that replace primaries, keyed by the primary's name.
 
-    A replica that the topology lists as a primary replaces a primary that is not listed as one. It prefers
-    the primary that owns the slots assigned to it, then a primary listed as its replica. That primary may be
-    in another shard, because a former primary that comes back replicates the owner of its last slot
-    (clusterUpdateSlotsConfigWith), and so may have changed shards.
+    If the topology lists a replica as a primary, that replica replaces a primary that is not listed as one.
+    The first choice is the primary that owns the slots that the topology assigns to the replica. The second
+    choice is a primary whose `replica_of` names the replica.
+
+    The chosen primary may be in another shard, because the replica may have changed shards. When a former
+    primary comes back, it replicates the node that now owns its last slot (clusterUpdateSlotsConfigWith).
 
     Other replicas replace only primaries that are retiring or being demoted (`outgoing`), and only if there
     would otherwise be too few primaries.
@@ -147,7 +159,7 @@ def _choose_successors(
     current_primaries = [name for name, place in current.items() if place.role == "primary"]
     shard_count = len(current_primaries)
     additional = additional_primaries(staying, current, shard_count) if rebalance else ()
-    candidates: dict[str, str] = {}  # the replicas that may take over, each with its current primary
+    candidates: dict[str, str] = {}  # maps each replica that may take over to its current primary
     for node in staying.nodes:
         current_primary = current.get(node.name, FRESH).primary
         may_take_over = declared_role(node) != "replica" and node.name not in additional
@@ -175,7 +187,8 @@ def _choose_successors(
         if replica not in candidates or primary in successors:
             continue
         swaps_roles = candidates[replica] == primary and primary not in leaving
-        # With `primaries`, this shard may be surplus, in which case `shortfall` decides.
+        # A swap within a shard is always accepted, unless the topology sets `primaries`. With that key, the
+        # shard may be surplus, so the swap needs a `shortfall` or a replica that is listed as a primary.
         keeps_shard = swaps_roles and not topology.primaries
         if replica in declared or keeps_shard or shortfall > 0:
             successors[primary] = replica
@@ -195,7 +208,7 @@ def _ranked_successions(
     *,
     rebalance: bool,
 ) -> list[tuple[str, str]]:
-    """Return each pair of a candidate and a primary that it could replace, the best pair first."""
+    """Return each (replica, primary) pair in which the replica could replace the primary, best pair first."""
     nodes = {node.name: node for node in topology.nodes}
     leaving = topology.leaving
     declared = declared_primaries(topology.without_leaving)
@@ -216,7 +229,7 @@ def _ranked_successions(
                 if not may_change_shard:
                     continue
                 if primary in leaving and not is_declared:
-                    continue  # a new node may take these slots
+                    continue  # leave this replica in its shard, because a new node may take these slots
             assigned_slots = (nodes[replica].slots or NO_SLOTS) & slots
             other_replicas = replica_counts[primary]
             if same_shard:
@@ -225,17 +238,17 @@ def _ranked_successions(
             ranks[replica, primary] = (
                 not is_declared,  # a replica that the topology lists as a primary
                 -len(assigned_slots),  # the primary with the most slots that are assigned to the replica
-                nodes[primary].replica_of != replica,  # a primary that is listed as its replica
+                nodes[primary].replica_of != replica,  # a primary whose `replica_of` names the replica
                 primary in dispensable,  # a primary that needs a replacement
                 not same_shard,  # the replica's own primary
-                replica in topology.barred,  # a replica that is not barred
+                replica in topology.barred,  # a replica without cluster-replica-no-failover
                 other_replicas,  # the primary with the fewest other replicas
             )
     return sorted(ranks, key=lambda pair: ranks[pair])
 
 
 def _reassigned_replicas(topology: Topology, current: Places) -> dict[str, Place]:
-    """Return the replicas whose primary in the topology differs from their current one."""
+    """Return the new places of the replicas for which the topology names a different primary."""
     replicas: dict[str, Place] = {}
     for node in topology.nodes:
         primary = current.get(node.name, FRESH).primary
@@ -273,7 +286,8 @@ def next_target(topology: Topology, current: Places, final: FinalTarget) -> Plac
     unserved: dict[str, Slots] = {}
     for name, place in at_end.items():
         if place.slots:
-            # Replicas are promoted only once all slots are served, so their primary gets their share.
+            # If this node is still a replica, give its unserved slots to a current primary instead. Replicas
+            # are promoted only once all slots are served.
             current_primary = current.get(name, FRESH).primary or name
             owner = predecessors.get(name, current_primary)
             unserved[owner] = unserved.get(owner, NO_SLOTS) | (place.slots - served)
@@ -308,7 +322,7 @@ def plan_stages(
 ) -> tuple[tuple[Step, ...], ...]:
     """Return the steps that lead to `final`, stage by stage, omitting empty stages.
 
-    If slots are balanced by their `contents` and those are not yet known, the plan ends before slots move.
+    If slots are balanced by their contents but `contents` is not yet known, the plan ends before slots move.
     """
     # A successor can take over only if it already replicates the primary that it replaces.
     ready = {old: new for old, new in final.successors.items() if current[new].primary == old}
@@ -319,8 +333,9 @@ def plan_stages(
         # Nothing else can be planned until these replicas have synced from the primaries that they replace.
         stages.append(syncs)
         return _without_empty(stages)
-    # Servers hold no election for a primary without slots, so its replica is detached instead. TAKEOVER is
-    # not safe: by then the replica may follow another shard, and would take its slots without the keys.
+    # If a primary has no slots, detach its successor instead of failing over. Servers hold no election for
+    # such a primary. TAKEOVER is not safe either: by the time it arrives, the replica may have moved to
+    # another shard. The replica would then take that shard's slots without having their keys.
     promoted = [new for old, new in ready.items() if not current[old].slots]
     promoted += final.promoted
     detaches = [detach_step(name, current[name].primary or "", views) for name in promoted]
@@ -367,9 +382,10 @@ def _move_steps(
 def _move_stages(
     steps: Sequence[MoveSlots], owned: Mapping[str, Slots], drained: Collection[str]
 ) -> Iterator[tuple[Step, ...]]:
-    """Yield the moves in stages, each draining at most half of the primaries that own slots at that point.
+    """Yield the moves in stages. Each stage drains at most half of the primaries that still own slots.
 
-    Only primaries with slots vote, and the remaining ones must be able to keep the cluster up on their own.
+    Only primaries with slots vote. The primaries that a stage does not drain must be able to keep the cluster
+    up on their own.
     """
     owner_count = sum(1 for slots in owned.values() if slots)
     waiting = [name for name in owned if name in drained]
@@ -393,9 +409,11 @@ def _demotions(current: Places, final: FinalTarget) -> list[Replicate]:
 def _replicate_steps(current: Places, final: FinalTarget) -> tuple[list[Replicate], list[Replicate]]:
     """Return the steps for replicas that change primary, as two lists: before and after slots move.
 
-    A replica waits for the second list if its current primary is being drained. The first list starts with
-    the shard that has the most replicas, so that no shard lacks a replica for longer than necessary. On a
-    tie, the replica that joins the smallest shard goes first, so that even an interrupted run makes progress.
+    A replica is in the second list if its current primary is being drained.
+
+    In the first list, replicas from the shard with the most replicas go first, so that no shard lacks a
+    replica for longer than necessary. On a tie, the replica that joins the smallest shard goes first, so that
+    even an interrupted run makes progress.
     """
     counts = Counter(place.primary for place in current.values())
     before_moves: list[Replicate] = []
@@ -424,10 +442,11 @@ def _replicate_steps(current: Places, final: FinalTarget) -> tuple[list[Replicat
 def slots_owned_and_wanted(
     topology: Topology, current: Places, final: FinalTarget
 ) -> tuple[dict[str, Slots], SlotsOrWeights]:
-    """Return the slots that each primary owns and wants; both are empty if that cannot be known.
+    """Return the slots that each primary owns, and the slots or the weight that each primary should have.
 
-    That happens in the middle of a failover, when two nodes own the same slot. It also happens if the
-    topology leaves some slots unassigned and no primary is there to take them.
+    Both results are empty if they cannot be known. That happens in the middle of a failover, when two nodes
+    own the same slot. It also happens if the topology leaves some slots unassigned and no primary is there to
+    take them.
     """
     places = final.placement.places
     primaries = [node for node in topology.without_leaving.nodes if places[node.name].role == "primary"]
@@ -437,7 +456,8 @@ def slots_owned_and_wanted(
     for node in topology.without_leaving.nodes:
         primary = places[node.name].primary
         if node.slots is not None and primary is not None:
-            # A failover is kept, so the primary gets the slots that the topology assigns to its replica.
+            # The topology assigns slots to this node, but a failover has made it a replica. The failover is
+            # kept, so the node's primary gets those slots.
             want = wanted[primary]
             if isinstance(want, Slots):
                 wanted[primary] = want | node.slots
@@ -454,7 +474,11 @@ def slots_owned_and_wanted(
 
 
 def _retire_steps(topology: Topology, leavers: Sequence[Leaver], views: Views) -> tuple[Step, ...]:
-    """Return steps that FORGET retiring members everywhere, then immediately RESET them, replicas first."""
+    """Return the steps that remove the retiring members.
+
+    First, all nodes that stay FORGET them. Immediately afterward, the retiring members that can be queried
+    are RESET, replicas first.
+    """
     staying = [views[node.name] for node in topology.without_leaving.nodes]
     replicas = [leaver for leaver in leavers if leaver.replica]
     primaries = [leaver for leaver in leavers if not leaver.replica]
@@ -472,11 +496,14 @@ def _forget_steps(members: Collection[View], leavers: Iterable[Leaver]) -> list[
 
 
 def _must_go_before_moves(leaver: Leaver, views: Views) -> bool:
-    """Return whether a member is a dead primary that has been replaced, in a cluster with Valkey nodes.
+    """Return whether a retiring member must be forgotten before slots move.
 
-    If it restarted during the moves, its claims could cost keys (`moves/atomic`, `claims_abandoned_imports`).
-    Members ignore a node that they have forgotten. But as long as any of them lists it with slots or
-    replicas, forgetting it would prevent the election, or leave those slots without an owner.
+    This applies to a dead primary that has been replaced, if the cluster has Valkey nodes. If that primary
+    restarted during the moves, it could claim slots, and keys could be lost (see `moves/atomic` and
+    `claims_abandoned_imports`). Forgetting it prevents that, because members ignore a forgotten node.
+
+    The dead primary is not forgotten early while any member still lists it with slots or replicas. Forgetting
+    it then would prevent the election of a replica, or leave its slots without an owner.
     """
     lines = views.lines_about(leaver.id).values()
     is_dead_primary = leaver.node is None and any(not line.is_replica for line in lines)

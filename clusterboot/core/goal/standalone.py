@@ -1,7 +1,8 @@
 """The steps that turn a standalone server into a cluster node, and what its clients will notice. Pure.
 
-INFO commandstats lists every command that clients have sent since startup, and COMMAND INFO shows which ones
-can name several keys. A cluster accepts those only if all keys are in one slot (getNodeByQuery in cluster.c).
+INFO commandstats lists every command that clients have sent since startup. COMMAND INFO shows which commands
+can name several keys. A cluster accepts such a command only if all its keys are in one slot (getNodeByQuery
+in cluster.c).
 """
 
 from __future__ import annotations
@@ -28,20 +29,21 @@ from clusterboot.topology import Node, Topology
 _CALLS = re.compile(r"^cmdstat_(?P<command>[^:\n]+):calls=(?P<calls>\d+)", re.MULTILINE)
 # A cluster node rejects these commands.
 _DATABASE_COMMANDS = ("select", "swapdb", "move")
-# These cover only the node that runs them.
+# In a cluster, these commands cover only the keys of the node that runs them.
 _NODE_COMMANDS = ("keys", "scan", "dbsize", "randomkey", "flushall", "flushdb")
-# A server does not record who sent a command. But `restore` always sends DUMP along with its SCAN and SELECT,
-# and the hint for keys outside database 0 sends MOVE.
+# A server does not record who sent a command, but these commands suggest that keys were copied or moved.
+# `clusterboot restore` always sends DUMP along with its SCAN and SELECT. A user who follows the hint in
+# `_start_problems` sends MOVE.
 _COPY_COMMANDS = ("dump", "move")
-# If one of the commands above was sent, these may not come from the application.
+# If one of _COPY_COMMANDS was sent, these commands may have come from copying instead of the application.
 _SENT_WHILE_COPYING = ("scan", "select", "move")
 
 
 class Standalone(NamedTuple):
     """What a standalone server reports.
 
-    `commands` has its COMMAND INFO rows, and `config` the settings that clusterboot reads. `libraries` is the
-    number of its function libraries, and `sentinels` the number of Sentinels that monitor it.
+    `commands` has its COMMAND INFO rows. `config` has the settings that clusterboot reads. `libraries` is the
+    number of its function libraries. `sentinels` is the number of Sentinels that monitor the server.
     """
 
     info: str
@@ -61,8 +63,8 @@ def conversion_report(
 ) -> StandaloneResult:
     """Return the steps to convert the only node of `topology`, and what will stop working afterward.
 
-    `login` has the options that `init` and `status` need to log in. With `ask_pass`, commands prompt for the
-    password.
+    `login` has the options that `init` and `status` need to log in. With `ask_pass`, the suggested commands
+    prompt for the password.
     """
     [node] = topology.nodes
     name = node.name
@@ -107,7 +109,8 @@ def _needed_settings(view: View) -> Iterator[str]:
         # Clients may select any database that the server has, even one that is currently empty.
         configured = to_int(view.config.get("databases", ""))
         yield f"cluster-databases {max(configured, view.highest_database + 1)}"
-    # Other versions refuse to start with an unknown setting. If CONFIG is refused, go by the version.
+    # Suggest BUS_PROTECTED_MODE only to a server that has this setting, because a server refuses to start
+    # with an unknown setting. If the server refuses CONFIG, decide by its version.
     if view.config:
         protected = view.config.get(BUS_PROTECTED_MODE) == "yes"
     else:
@@ -174,7 +177,7 @@ def _start_problems(node: Node, view: View) -> Iterator[Problem]:
 
 
 def _setup_warnings(server: Standalone, view: View, needed: Sequence[str]) -> Iterator[Problem]:
-    """Yield warnings about what else depends on the server, and what every node will need."""
+    """Yield warnings about the server's Sentinels and replicas, and about what every node must load."""
     name = view.name
     if server.sentinels:
         sentinels_monitor = count_of(server.sentinels, "Sentinel monitors", "Sentinels monitor")
@@ -210,7 +213,7 @@ def _command_warnings(view: View, server: Standalone) -> Iterator[Problem]:
     database_limit = "there is only database 0"
     if _supports_databases(view):
         database_limit = "the number of databases is set by 'cluster-databases', and defaults to one"
-    # Each row has some commands, what limits them in a cluster, and a hint.
+    # Each entry has a group of commands, the limit that a cluster puts on them, and a hint.
     limits = (
         (
             multi_key_commands | {"multi"},

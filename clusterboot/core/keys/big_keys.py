@@ -15,11 +15,12 @@ from clusterboot.core.nodes.views import View, to_int
 from clusterboot.errors import NodeFailed, Problem, refusal
 from clusterboot.wire.ask import ANSWER_SECONDS, Asker, as_text, now, round_trip_seconds
 
-# MIGRATE blocks the source and the target until a key has moved, and a node that is silent for the node
-# timeout is failed over. So one key may take at most half that timeout.
-# Measured on Redis 6.2 to 8.10 and Valkey 8.0: a key takes 5 ns per byte, which is doubled here to allow for
-# slower machines. For some types, the target also adds the members one by one. That takes 0.5 to 1.5 µs per
-# member of a hash, set or sorted set, and 0.2 µs per array element.
+# Copying one key may take at most half the node timeout. MIGRATE blocks the source and the target until the
+# key has moved, and a node is failed over if it stays silent for the whole node timeout.
+#
+# Measured on Redis 6.2 to 8.10 and Valkey 8.0, copying a key takes 5 ns per byte. That time is doubled here
+# to allow for slower machines. For some types, the target also adds the members one by one. That takes 0.5 to
+# 1.5 µs per member of a hash, set or sorted set, and 0.2 µs per array element.
 _SECONDS_PER_BYTE = 10e-9
 # By type: the command that counts the members, and the seconds per member.
 _MEMBER_COSTS = {
@@ -28,8 +29,8 @@ _MEMBER_COSTS = {
     "zset": ("ZCARD", 1e-6),
     "array": ("ARCOUNT", 0.25e-6),  # since Redis 8.10
 }
-# The worst case, which assumes the smallest possible members. Unless a value is stored as one block, a member
-# uses at least 24 bytes, and an array element at least 8.
+# The time per byte in the worst case: a value with the smallest possible members. Unless a value is stored as
+# one block, a member uses at least 24 bytes, and an array element uses at least 8 bytes.
 MAX_SECONDS_PER_BYTE = _SECONDS_PER_BYTE + 1e-6 / 24
 # To find out how slow or busy a source is, we time MEMORY USAGE while it samples _SAMPLES members, and take
 # the best of _TIMINGS tries. An idle machine needs up to _SECONDS_PER_SAMPLE per member. A source that takes
@@ -37,18 +38,22 @@ MAX_SECONDS_PER_BYTE = _SECONDS_PER_BYTE + 1e-6 / 24
 _SAMPLES = 100_000
 _SECONDS_PER_SAMPLE = 0.2e-6
 _TIMINGS = 3
-# Below these sizes, the bytes of a key, or of all keys together, make no difference to the pace of a copy.
+# A key below this size is too small to affect the pace of a copy.
 _SMALL_KEY_BYTES = 256
+# If a whole dataset is below this size, the sizes of its keys do not affect the pace either.
 _TINY_DATASET_BYTES = 4_000_000
-# How many key sizes are read in one request: few if the node is near, so that its clients hardly wait, and
-# otherwise as many as take about one round trip.
+# The number of key sizes that one request reads. A node with a short round trip gets small batches, so that
+# its clients hardly wait. A more distant node gets as many more keys as it can measure in one round trip.
 _MIN_BATCH_KEYS = 500
 _MAX_BATCH_KEYS = 8000
-_SECONDS_PER_SIZE = 3e-6
+_SECONDS_PER_SIZE = 3e-6  # the time to read the size of one key
 
 
 class KeyCost(NamedTuple):
-    """The cost of copying a key: its size in bytes, and its members if the target adds them one by one."""
+    """The cost of copying a key.
+
+    `size` is in bytes. `members` is the number of members if the target adds them one by one, otherwise 0.
+    """
 
     key: str
     size: int = 0
@@ -65,7 +70,7 @@ class KeyCost(NamedTuple):
 def max_dump_bytes(owner: View) -> float:
     """Return the size in bytes up to which DUMP and RESTORE are safe for a value in `owner`'s slots.
 
-    Like MIGRATE, both commands block a node. They must neither cause a failover nor time out.
+    Like MIGRATE, both commands block a node. They must finish before they cause a failover or time out.
     """
     return min(owner.node_timeout, ANSWER_SECONDS) / 2 / MAX_SECONDS_PER_BYTE
 
@@ -101,7 +106,11 @@ async def measure_key(fleet: Asker, name: str, database: int, key: str) -> KeyCo
 
 
 class KeySizes(NamedTuple):
-    """The average bytes per key of each slot that has more than small keys, and why not to copy the slots."""
+    """The result of measuring the keys in some slots.
+
+    `key_bytes` maps a slot to the average size of its keys in bytes. It may omit a slot whose keys are all
+    small. `refusals` has the reasons not to copy the slots.
+    """
 
     key_bytes: Mapping[int, float] = {}
     refusals: Sequence[Problem] = ()
@@ -110,7 +119,7 @@ class KeySizes(NamedTuple):
 async def measure_keys(
     fleet: Asker, source: View, slots: Slots, keys: Mapping[int, int], node_timeout: float
 ) -> KeySizes:
-    """Measure all keys in `slots`, and refuse the biggest if copying it would block `source` for too long.
+    """Measure all keys in `slots`, and refuse the slowest key if copying it would block `source` too long.
 
     `keys` has the key count of each slot. Raises NodeFailed.
     """
@@ -137,7 +146,8 @@ async def measure_keys(
         tolerated_causes = Cause.FORBIDDEN | Cause.CLUSTER_DOWN
         if dataset_bytes >= safe_bytes or failed.problems[0].cause not in tolerated_causes:
             raise
-        # No key of so small a dataset can be too big, and the pace can do with an estimate.
+        # The keys cannot be measured, but the dataset is so small that no key can be too big. An average over
+        # the whole dataset is good enough to set the pace.
         average_bytes = dataset_bytes / source.key_count
         return KeySizes(key_bytes=dict.fromkeys(keys, average_bytes))
     key_bytes = {slot: total / keys.get(slot, 1) for slot, total in totals.items()}
@@ -150,13 +160,16 @@ async def measure_keys(
 async def iter_key_sizes(
     fleet: Asker, name: str, database: int, slots: Slots, keys: Mapping[int, int], min_bytes: int = 0
 ) -> AsyncIterator[list[tuple[str, int]]]:
-    """Yield batches of the keys in `slots` of one database that have at least `min_bytes`, with sizes."""
+    """Yield batches of (key, size) pairs for the keys in `slots`. Keys below `min_bytes` are skipped.
+
+    Only one database is read. `keys` has the key count of each slot.
+    """
     round_trip = await round_trip_seconds(fleet, name)
     sizes_per_round_trip = int(round_trip / _SECONDS_PER_SIZE)
     batch_keys = min(_MIN_BATCH_KEYS + sizes_per_round_trip, _MAX_BATCH_KEYS)
     async for batch in iter_keys(fleet, name, database, slots, keys, batch_keys):
         sizes = await ask_per_key(fleet, name, database, "MEMORY USAGE", batch, asking=False)
-        # None means that the key has just been deleted.
+        # Skip a key whose size is None. It has just been deleted.
         pairs = zip(batch, sizes, strict=True)
         yield [(key, size) for key, size in pairs if isinstance(size, int) and size >= min_bytes]
 
@@ -164,13 +177,15 @@ async def iter_key_sizes(
 def slow_key_refusal(
     source: View, cost: KeyCost, node_timeout: float, waited: float = 0.0, *, slot_open: bool = False
 ) -> Problem:
-    """Return the refusal to copy a key that blocks too long. `waited` is how long a failed MIGRATE ran.
+    """Return the refusal to copy a key that would block `source` for too long.
 
-    `slot_open` means that the move has begun, so the hint does not offer to leave the slot on the source.
+    `waited` is how many seconds a failed MIGRATE ran. `slot_open` means that the move has begun, so the hint
+    does not offer to leave the slot on the source.
     """
     seconds = max(cost.seconds, 2 * waited)
     slot = slot_of(cost.key)
-    # Leave a margin: the first MIGRATE waits for only a quarter of the node timeout, and hosts get busier.
+    # Suggest four times the estimate, because the first MIGRATE waits for only a quarter of the node timeout.
+    # Add a margin, because the hosts may get busier.
     timeout_ms = 1000 * ceil(4 * seconds + 1)
     hint = f"set cluster-node-timeout to {timeout_ms} on all nodes {_until_moved(current_timeout(source))}; "
     if slot_open or slot in source.me.open_slots:
@@ -199,7 +214,7 @@ def bulk_limit_refusal(source: View, target: View, cost: KeyCost, max_bytes: int
 
 
 def current_timeout(view: View) -> str:
-    """Return a node's cluster-node-timeout for a hint, without guessing it if CONFIG is refused."""
+    """Return a node's cluster-node-timeout for a hint, or "its current value" if the node refuses CONFIG."""
     return view.config.get("cluster-node-timeout", "its current value")
 
 

@@ -1,6 +1,6 @@
-"""Compares the keys of out-of-sync replicas with those of the servers that they are about to sync from.
+"""Compares each out-of-sync replica's keys with those of its source, the server that it will sync from.
 
-Key counts alone do not show which side is newer: new keys can make up for lost ones, and a changed value does
+Key counts alone do not show which side is newer. New keys can make up for lost keys, and a changed value does
 not change the count.
 """
 
@@ -27,7 +27,7 @@ from clusterboot.wire.ask import Asker, ask_or_raise, now
 
 # Max seconds for a comparison if the full sync could start at any moment.
 _QUICK_COMPARE_SECONDS = 1.0
-# The fraction of the time limit that a comparison may use.
+# The fraction of the remaining time that the comparisons for a shard may use.
 _TIME_SHARE = 0.6
 
 
@@ -35,20 +35,21 @@ async def with_replica_diffs(fleet: Asker, views: Views, until: float) -> Views:
     """Return the views with `difference` set for each replica that may have newer data than its source.
 
     If the full sync is on hold, the comparison may use most of the time that is left before `until`.
+    Otherwise, the comparison is limited to _QUICK_COMPARE_SECONDS.
     """
 
     async def compare_shard(source: View, replicas: list[View]) -> list[View]:
         budget = _TIME_SHARE * (until - now())
         if not has_syncs_on_hold(source):
             budget = min(_QUICK_COMPARE_SECONDS, budget)
-        end = now() + budget
+        budget_end = now() + budget
         newest = newest_replica(replicas)
 
         async def compare(replica: View) -> View:
-            difference = await _compare(fleet, replica, source, end)
+            difference = await _compare(fleet, replica, source, budget_end)
             covered = replica is newest or bytes_ahead_of_replica(replica, newest) <= 0
             if not covered:
-                difference_to_newest = await _compare(fleet, replica, newest, end)
+                difference_to_newest = await _compare(fleet, replica, newest, budget_end)
                 covered = difference_to_newest.harmless
             difference = difference._replace(covered_by_newest=covered)
             return replace(replica, difference=difference)
@@ -67,15 +68,16 @@ async def with_replica_diffs(fleet: Asker, views: Views, until: float) -> Views:
     return views.with_views({view.name: view for shard in shards for view in shard})
 
 
-async def _compare(fleet: Asker, replica: View, other: View, end: float) -> KeyDifference:
-    """Return the keys that `replica` has in its shard's slots and `other` lacks or has with another value.
+async def _compare(fleet: Asker, replica: View, other: View, budget_end: float) -> KeyDifference:
+    """Count the keys of `replica` that are missing on `other`, and those that have a different value there.
 
-    If the comparison is not done by `end` (loop time), the result is partial.
+    Only keys in the slots of the replica's shard are compared. If the comparison is not done by `budget_end`
+    (loop time), the result is partial.
     """
     comparison = _Comparison(fleet, replica, other)
     try:
         with suppress(TimeoutError):
-            async with asyncio.timeout_at(end):
+            async with asyncio.timeout_at(budget_end):
                 await comparison.run()
     except NodeFailed as failed:
         problem = failed.problems[0]
@@ -98,9 +100,11 @@ class _Comparison:
         replica = self._replica
         other = self._other
         primary = replica.line_for(replica.me.primary_id or "")
-        # Keys in other slots do not count, because the replica may have just come from another shard.
+        # Compare only the primary's slots. The replica may have just come from another shard, and may still
+        # have that shard's keys.
         slots = primary.slots if primary else Slots()
-        # Count as if the replica owned the slots, so that `count_keys` does not set them to importing.
+        # Count the keys through a view in which the replica owns the slots. Otherwise, `count_keys_by_db` may
+        # set the slots to importing.
         owner_line = replica.me._replace(slots=slots)
         as_owner = replace(replica, peers=(owner_line,))
         counts = await count_keys_by_db(fleet, as_owner, slots)
@@ -123,10 +127,11 @@ class _Comparison:
         fleet = self._fleet
         replica = self._replica
         other = self._other
-        # A replica keeps expired keys until its primary deletes them, but reports that they do not exist.
+        # Ask the replica too, in order to skip its expired keys. A replica keeps and lists expired keys until
+        # its primary deletes them, but EXISTS reports them as missing.
         on_replica = await ask_per_key(fleet, replica.name, database, "EXISTS", keys)
         on_other = await ask_per_key(fleet, other.name, database, "EXISTS", keys)
-        exists_on_other = {}  # for each key that exists on the replica
+        exists_on_other = {}  # has an entry for each key that exists on the replica
         for key, replica_reply, other_reply in zip(keys, on_replica, on_other, strict=True):
             if replica_reply == 1:
                 exists_on_other[key] = other_reply == 1

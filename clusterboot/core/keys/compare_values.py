@@ -23,12 +23,15 @@ from clusterboot.wire.resp import KEEP_BYTES
 _MAX_DUMP_BYTES = 4 * 2**20
 # Max size in bytes of a value that is compared in a batch with other values.
 _SMALL_BYTES = 4096
-# A client has just changed the key, or the server or the ACL user lacks the command that reads it.
+# These errors mean that a key cannot be read. A client may have just changed the key, the server may lack the
+# command, or the ACL user may not be allowed to run the command.
 _UNREADABLE = "^(WRONGTYPE|NOGROUP|NOPERM|ERR) "
-# The reply to TYPE for a missing key, and for one that has just moved away (see `ask_in_db`).
+# The replies to TYPE for a missing key ("none") and for a key that has just moved (None, see `ask_in_db`).
 _NO_KEY = (b"none", None)
-# The results of a check that mean that both copies are equal, or that at most one is left.
+# If a check has one of these results, either both copies are equal or at most one copy is left.
 _NO_CONFLICT = (differences.NO_DIFFERENCE, differences.ONLY_IN_SOURCE, differences.ONLY_IN_TARGET)
+# With this value for `Key.field_ttls`, a check reads the TTLs of hash fields on neither node.
+_IGNORE_FIELD_TTLS = (False, False)
 
 
 async def small_equal_keys(
@@ -65,11 +68,14 @@ def _is_small(size: Reply) -> bool:
 
 
 async def has_same_value(fleet: Asker, source: View, target: View, database: int, key: str) -> bool:
-    """Return whether `key` has the same value on both nodes, or is now missing on either. TTLs may differ.
+    """Return True if `key` has the same value on both nodes, or if it is now missing on either node.
 
-    So may a stream's counters, delivery times, and consumers without pending entries. Arrays and module
-    values above 4 MB cannot be compared. Each piece that is compared counts as progress. Raises NodeFailed if
-    a node does not answer for the key.
+    TTLs are ignored. For a stream, the comparison also ignores counters, delivery times, and consumers that
+    have no pending entries. An array or a module value cannot be compared if it is larger than 4 MB, so the
+    result is then False.
+
+    Each compared piece of the value is reported as progress. Raises NodeFailed if a node does not answer for
+    the key.
     """
     comparison = _Comparison(fleet, source=source.name, target=target.name, database=database, key=key)
     return await comparison.is_equal()
@@ -94,11 +100,14 @@ class _Comparison:
         size = max(source_size or 0, target_size or 0)  # the key may expire between two queries
         if size > _MAX_DUMP_BYTES and not differences.is_read_in_pieces(source_kind):
             return False  # a DUMP would block the nodes for too long
-        key = Key(name, size, tolerance=0, field_ttls=(False, False))  # the TTLs of fields may differ too
+        key = Key(name, size, tolerance=0, field_ttls=_IGNORE_FIELD_TTLS)
         return await self._passes(differences.check_value(key))
 
     async def _passes(self, check: differences.Check) -> bool:
-        """Send the check's commands to the nodes and their replies to the check, until it has a result."""
+        """Run a check on the two nodes, and return whether it finds no conflict.
+
+        The check yields commands for the nodes and is sent their replies, until it returns a result.
+        """
         note_progress = progress_counter("compare", self.source, self.target, self.database, self.key)
         commands = next(check)
         while True:
@@ -107,7 +116,7 @@ class _Comparison:
             for command, reply in zip(commands, replies, strict=True):
                 if isinstance(reply, Rejected):
                     return False
-                # A node that got no command has no reply either, so its None means nothing.
+                # Ignore a None from a node that got no command. That None only stands for "no reply".
                 if command and reply is None:
                     return True  # the key has just expired, or moved away
             try:
@@ -119,7 +128,10 @@ class _Comparison:
         return await self._ask((command, command))
 
     async def _ask(self, commands: tuple[Words, Words], tolerated: str = "") -> tuple[Any, Any]:
-        """Send the source and the target one command each, unless it is empty, and return both replies."""
+        """Send one command to the source and one to the target, and return both replies.
+
+        An empty command is not sent, and its reply is None.
+        """
 
         async def ask(node: str, words: Words) -> Any:
             if not words:

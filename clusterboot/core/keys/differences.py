@@ -1,7 +1,8 @@
 """Decides whether a key has the same value on two servers, whatever their versions and encodings. Pure.
 
-A check is a generator. It yields a command for each side, is sent both replies, and returns how the values
-differ, or NO_DIFFERENCE. This lets many checks share one pipeline, and read big values in pieces.
+A check is a generator. It yields one command for the source and one for the target, and the caller sends it
+both replies. In the end, the check returns either NO_DIFFERENCE or a text that says how the values differ.
+This design lets many checks share one pipeline. It also lets a check read a big value in pieces.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ Check = _Reads[str]
 
 # What PTTL and HPTTL reply for a key or a field that is missing.
 MISSING = -2
-# What they reply for one that never expires.
+# What PTTL and HPTTL reply for a key or a field that never expires.
 NO_TTL = -1
 # The results of a check. Only NO_DIFFERENCE is false.
 NO_DIFFERENCE = ""
@@ -41,9 +42,10 @@ _NO_COMMAND: Words = ()
 
 
 class Key(NamedTuple):
-    """A key to check. TTLs count as equal if they are within `tolerance` milliseconds.
+    """A key to check. Two TTLs are treated as equal if they differ by at most `tolerance` milliseconds.
 
-    `size` is its size in bytes. `field_ttls` says, for each side, whether its hash fields may have TTLs.
+    `size` is the key's size in bytes. `field_ttls` says whether the key's hash fields may have TTLs. Its
+    first item is for the source, and its second item is for the target.
     """
 
     name: bytes
@@ -78,13 +80,15 @@ def check_value(key: Key) -> Check:
         check = _CHECKS.get(source_kind, _check_dump)
         difference = yield from check(key)
     elif {source_kind, target_kind} == {b"hash", b"none"}:
-        # A hash may linger after its last field has expired.
+        # Compare the fields even though one side lacks the key. A hash may linger after its last field has
+        # expired.
         difference = yield from _check_hash(key)
     else:
         difference = "the type differs"
     if difference:
         source_ttl, target_ttl = yield from _ask_both(b"PTTL", key.name)
-        if MISSING in (source_ttl, target_ttl):  # it may have expired while it was being read
+        if MISSING in (source_ttl, target_ttl):
+            # The key may have expired while it was being read, so let the TTLs decide.
             return ttl_difference(source_ttl, target_ttl, key.tolerance)
     return difference
 
@@ -139,7 +143,7 @@ def _check_string(key: Key) -> Check:
 
 
 def _without_cached_count(string: bytes) -> bytes:
-    """Return a HyperLogLog with zeros for the count that PFCOUNT caches, and any other string as it is."""
+    """If `string` is a HyperLogLog, zero the count that PFCOUNT caches. Return other strings unchanged."""
     if not string.startswith(_HLL_HEADERS) or len(string) <= _HLL_COUNT_END:
         return string
     zeros = bytes(_HLL_COUNT_END - _HLL_COUNT_START)
@@ -175,7 +179,7 @@ def _check_sorted_set(key: Key) -> Check:
 
 
 def _scores(members_and_scores: list[bytes]) -> list[float]:
-    """Return the scores as numbers, because versions print the same score with different digits."""
+    """Return the scores as numbers, because server versions print the same score with different digits."""
     return list(map(float, members_and_scores[1::2]))
 
 
@@ -194,13 +198,15 @@ def _check_set(key: Key) -> Check:
         if cursor == b"0":
             break
     source, target = yield from _ask_both(b"SCARD", key.name)
-    # A member that the source got after the scan must not make up for one that only the target has.
+    # Equal sizes are not enough: the scan must also have listed as many members as the target has. Otherwise,
+    # a member that was added to the source after the scan could make up for one that only the target has.
     return VALUE_DIFFERS if source != target or listed < target else NO_DIFFERENCE
 
 
 def _check_hash(key: Key) -> Check:
     if any(key.field_ttls):
-        # The lengths prove nothing, because they may include expired fields. So look in both directions.
+        # Look up each side's fields on the other side. Comparing HLEN would prove nothing, because HLEN may
+        # include expired fields.
         difference = yield from _check_fields(key)
         if difference:
             return difference
@@ -215,7 +221,10 @@ def _check_hash(key: Key) -> Check:
 
 
 def _check_fields(key: Key, min_fields: int = 0) -> Check:
-    """Look up the source's fields on the target. The hashes differ if it lists fewer than `min_fields`."""
+    """Look up the source's fields on the target.
+
+    The hashes also differ if the scan of the source lists fewer than `min_fields` fields.
+    """
     count = yield from _piece_length(key, b"HLEN")
     listed = 0
     cursor = b"0"
@@ -302,11 +311,14 @@ def _pending_query(key: bytes, group: bytes, start: bytes, count: int) -> Words:
 
 
 def _same_entries(query: Callable[[bytes, int], Words], count: int) -> _Reads[bool]:
-    """Return whether both sides list the same IDs, with the same fields or the same consumer."""
+    """Return whether both sides list the same entries in reply to `query`.
+
+    Stream entries are compared by ID and fields. Pending entries are compared by ID and consumer.
+    """
     start = b"-"
     while True:
         source, target = yield from _ask_both(*query(start, count))
-        # Compare only the first two items, because a pending entry also has its idle time and delivery count.
+        # Compare only the first two items. This skips the idle time and delivery count of a pending entry.
         if [entry[:2] for entry in source] != [entry[:2] for entry in target]:
             return False
         is_last = len(source) < count

@@ -1,8 +1,8 @@
 """Copies function libraries to a target before its keys arrive, so that FCALL keeps working for those keys.
 
-Functions exist in Redis 7.0 and later, and in Valkey. Only atomic slot migration in Redis copies them on its
-own. A library is just a name and code, so FUNCTION LIST WITHCODE and FUNCTION LOAD copy it without loss.
-Replicas get the library from their primary.
+Functions exist in Redis 7.0 and later, and in Valkey. Redis's atomic slot migration copies them, but no other
+way of moving slots does. A library is just a name and code, so FUNCTION LIST WITHCODE and FUNCTION LOAD copy
+it without loss. Replicas get the library from their primary.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ Libraries = Mapping[str, Library]
 
 
 async def read_libraries(fleet: Asker, view: View) -> Libraries:
-    """Return a node's libraries, or none if FUNCTION is unknown or disabled. Raises NodeFailed."""
+    """Return a node's libraries, or an empty dict if FUNCTION is unknown or disabled. Raises NodeFailed."""
     if view.kind == "redis" and view.version.major < 7:
         return {}
     [reply] = await fleet.ask(view.name, _FUNCTION_LIST)
@@ -63,9 +63,9 @@ def _fields(reply: Reply) -> dict[str, Reply]:
 
 
 def taken_functions(name: str, library: Library, present: Libraries) -> dict[str, str]:
-    """Map each function of `library` that another `present` library already has to that library's name.
+    """Return the functions of `library` whose names are already taken by another library in `present`.
 
-    `name` is the name of `library` itself.
+    The result maps each such function to the other library's name. `name` is the name of `library` itself.
     """
     taken = {}
     for other_name, other in present.items():
@@ -102,8 +102,8 @@ def library_refusals(
 async def copy_functions(fleet: Asker, source: View, target: View) -> int:
     """Load the libraries that `target` lacks, and return how many there were.
 
-    Raises NodeFailed if `target` does not list them afterward. A library that differs is left unchanged (see
-    `library_refusals`).
+    Raises NodeFailed if `target` does not list them afterward. If `target` already has a different version of
+    a library, that version is left unchanged (see `library_refusals`).
     """
     incoming = await read_libraries(fleet, source)
     if not incoming:
@@ -113,8 +113,9 @@ async def copy_functions(fleet: Asker, source: View, target: View) -> int:
     if not missing:
         return 0
     load_commands = [("FUNCTION", "LOAD", incoming[name].script) for name in missing]
-    # Another client may have loaded the library at the same moment. The check below compares the code.
     replies = await fleet.ask(target.name, *load_commands)
+    # Ignore "already exists", because another client may have loaded a library at the same moment. The loop
+    # below checks that the code is the same.
     raise_errors(target.name, *replies, ignore="already exists")
     present = await read_libraries(fleet, target)
     for name in missing:

@@ -20,22 +20,23 @@ from clusterboot.wire.replies import as_strings
 
 # Max replicas compared concurrently. After a large cluster restarts, many are out of sync.
 _COMPARED_AT_ONCE = 64
-# A primary that got a replica's slots without their data has at most this fraction of the replica's keys.
-# A larger overlap shows that the primary has kept the shard's data.
+# If a primary has more than this fraction of its replica's keys, the primary has kept the shard's data.
+# With a smaller overlap, the primary may have been given the slots without their data.
 _MIN_KEPT_SHARE = 0.1
 # To compare two nodes, count the keys in about _MAX_SLOTS slots at a time. Then pick the _SAMPLE_SLOTS
 # non-empty slots with the fewest keys, and list up to _MAX_KEYS keys from each.
 _MAX_SLOTS = 2000
 _SAMPLE_SLOTS = 8
 _MAX_KEYS = 5000
-# Two nodes are copies if one has at least this fraction of the other's keys. Clients may have added more.
+# Two nodes are copies if either has more than this fraction of the other's keys. The fraction is below 1
+# because clients may have added keys.
 _MIN_COPY_SHARE = 0.6
 
 
 async def with_shard_keys(fleet: Asker, views: Views) -> Views:
-    """Return the views with `shard_keys` set for each replica: how many of its keys its primary lacks.
+    """Return the views with each replica's `shard_keys` set to the number of its keys that its primary lacks.
 
-    Only keys in the shard's slots count, because the replica may have just come from another shard.
+    Only keys in the shard's slots are counted, because the replica may have just come from another shard.
     """
     semaphore = asyncio.Semaphore(_COMPARED_AT_ONCE)
 
@@ -71,7 +72,7 @@ async def with_shard_keys(fleet: Asker, views: Views) -> Views:
 
 
 def _sync_source(replica: View, primary: Peer, views: Views) -> View | None:
-    """Return the node that a replica will sync from, if it has a view."""
+    """Return the view of the node that a replica will sync from, or None if that node has no view."""
     if primary.id in views.name_by_id:
         return views[views.name_by_id[primary.id]]
     # Replicas connect by address. If another node now has the primary's address, it is the sync source.
@@ -88,7 +89,8 @@ async def _with_lost_keys(fleet: Asker, view: View, source: View, slots: list[in
     if not any(counts):
         return view
     source_counts = await visible_counts(fleet, source, slots)
-    # An elected primary may be empty because clients have deleted every key since.
+    # An empty source has the shard's data only if it won an election. In that case, it may be empty because
+    # clients have deleted every key since the election.
     has_shard_data = took_over and (any(source_counts) or was_elected(source))
     if has_shard_data and is_superseded(view, source):
         return view
@@ -105,7 +107,9 @@ async def _with_lost_keys(fleet: Asker, view: View, source: View, slots: list[in
     if source_has_many_other_keys:
         return replace(view, reassigned_keys=missing)
     if source.key_count and missing <= _keys_with_ttl(view):
-        missing = 0  # a server skips expired keys when it loads its data, but a replica keeps them
+        # All missing keys may have expired, so do not report them as lost. A server skips expired keys when
+        # it loads its data, but a replica keeps them.
+        missing = 0
     return replace(view, shard_keys=missing)
 
 
@@ -119,14 +123,15 @@ def _keys_with_ttl(view: View) -> int:
 async def with_copy_of(fleet: Asker, views: Views) -> Views:
     """Return the views with `copy_of` set for isolated nodes that have the same keys as another node.
 
-    This happens when nodes lose their nodes.conf: every node, even a replica, then claims the slots of its
-    keys. The node that is still part of a cluster counts as the original. If neither is, the node with more
-    keys does.
+    Such copies appear when nodes lose their nodes.conf. Every node, even a replica, then claims the slots of
+    its keys. Of two copies, the original is the node that is still part of a cluster. If both nodes are
+    isolated, the original is the node with more keys.
     """
     compared = dict(views)
 
     async def compare(view: View, other: View) -> None:
-        with suppress(NodeFailed):  # on failure, both nodes keep these slots and are not joined
+        # If the comparison fails, `copy_of` stays unset. Both nodes then keep their slots and are not joined.
+        with suppress(NodeFailed):
             shared_slots = view.me.slots & other.me.slots
             are_copies = await _are_copies(fleet, view, other, shared_slots)
             if are_copies:
@@ -149,9 +154,10 @@ async def with_copy_of(fleet: Asker, views: Views) -> Views:
 
 
 async def _are_copies(fleet: Asker, view: View, other: View, slots: Iterable[int]) -> bool | None:
-    """Return whether either node has most of the other's keys, based on a sample; None if `view` has none.
+    """Return whether either node has most of the other's keys, based on a sample.
 
-    Raises NodeFailed if either node does not answer or rejects a command.
+    The result is None if `view` has no keys in `slots`. Raises NodeFailed if either node does not answer or
+    rejects a command.
     """
     slots = list(slots)
     share = await _key_overlap(fleet, view, other, slots)
@@ -175,7 +181,8 @@ async def _key_overlap(fleet: Asker, view: View, other: View, slots: list[int]) 
     shared_count = 0.0
     for (_, keys), (other_count, other_keys) in zip(on_view, on_other, strict=True):
         sampled_count += len(keys)
-        # Servers list keys in arbitrary order. Above _MAX_KEYS the list is partial, so scale up the overlap.
+        # If the slot has more than _MAX_KEYS keys, `other` lists only some of them, in arbitrary order. So
+        # scale up the overlap to estimate it for all of the slot's keys.
         listed_count = max(len(other_keys), 1)
         scale = max(1, other_count / listed_count)
         estimated_overlap = len(keys & other_keys) * scale
@@ -184,9 +191,14 @@ async def _key_overlap(fleet: Asker, view: View, other: View, slots: list[int]) 
 
 
 async def _some_occupied_slots(fleet: Asker, view: View, slots: list[int]) -> dict[int, int]:
-    """Return the key counts of some of the `slots` in which a node has keys. Empty if there are none."""
+    """Find some of the `slots` in which a node has keys, and return their key counts.
+
+    The result is empty only if the node has no keys in any of the `slots`.
+    """
     stride = max(1, len(slots) // _MAX_SLOTS)
-    for start in range(stride):  # with few keys or with hash tags, most slots are empty
+    # Try one subset of the slots after another until one has keys. If there are few keys, or if the keys use
+    # hash tags, most slots are empty.
+    for start in range(stride):
         counted = slots[start::stride]
         replies = await ask_or_raise(fleet, view.name, *count_commands(counted))
         counts = zip(counted, replies, strict=True)
@@ -209,11 +221,11 @@ async def _sample_keys(fleet: Asker, view: View, slots: Iterable[int]) -> list[t
 
 
 async def home_shards(fleet: Asker, views: Views) -> dict[str, str]:
-    """Map each replica whose keys belong to a different shard to the ID of that shard's primary.
+    """Find the replicas whose keys belong to a different shard. Map each to the ID of that shard's primary.
 
-    This happens when a replica migrates to a primary that has lost its own replicas. As long as the full sync
-    is on hold, the replica keeps its old shard's keys. Raises NodeFailed if a node does not answer or rejects
-    a command.
+    A replica has such keys after it migrates to a primary that has lost its own replicas. As long as the full
+    sync is on hold, the replica keeps its old shard's keys. Raises NodeFailed if a node does not answer or
+    rejects a command.
     """
     homes = {}
     for view in views.values():
@@ -233,16 +245,18 @@ async def home_shards(fleet: Asker, views: Views) -> dict[str, str]:
 async def nodes_losing_keys(fleet: Asker, members: Views, unlisted: Views) -> tuple[str, ...]:
     """Return the nodes that will lose their keys after a CLUSTER MEET has merged two clusters.
 
-    Such a node syncs from a node of the other cluster, or has the same slots as one, and the two have
-    different keys. If a node does not answer or rejects a command, this raises NodeFailed, unless it has
-    already found a node that will lose keys.
+    A node loses its keys if it has a rival with different keys. A rival is a primary in the other cluster
+    that the node will sync from, or that owns some of the same slots as the node.
+
+    Raises NodeFailed if a node does not answer or rejects a command. But if another comparison has found a
+    node that will lose keys, that result is returned instead.
     """
     rivals = [*_rivals(members, unlisted), *_rivals(unlisted, members)]
     comparisons = [_are_copies(fleet, view, other, slots) for view, other, slots in rivals]
     results = await asyncio.gather(*comparisons, return_exceptions=True)
     names = []
     for (view, _, _), are_copies in zip(rivals, results, strict=True):
-        has_other_keys = are_copies is False  # neither None (it has no keys) nor an exception
+        has_other_keys = are_copies is False  # neither None (the node has no keys) nor an exception
         if has_other_keys and view.name not in names:
             names.append(view.name)
     failures = [result for result in results if isinstance(result, BaseException)]
@@ -252,7 +266,10 @@ async def nodes_losing_keys(fleet: Asker, members: Views, unlisted: Views) -> tu
 
 
 def _rivals(side: Views, opposite: Views) -> Iterator[tuple[View, View, Slots]]:
-    """Yield each node with keys, a primary on the opposite side that may replace them, and their slots."""
+    """Yield (node, rival, slots) for each node on `side` whose keys in those slots are at risk.
+
+    The rival is a primary on the `opposite` side. Its keys may replace the node's keys.
+    """
     for view in side.values():
         if not view.key_count:
             continue
