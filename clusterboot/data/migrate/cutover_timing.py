@@ -8,13 +8,14 @@ from math import ceil, inf
 from clusterboot.base.wording import duration, milliseconds, quoted_key
 from clusterboot.errors import Problem, not_ready, refusal
 
-# A cutover takes two rounds of copying and a few checks, so one round may need this share of the pause.
+# One round of copying may take at most this share of the pause. The reason is that a cutover needs two rounds
+# and a few checks.
 ROUND_SHARE = 1 / 4
 LONGEST_PAUSE = 60
 # Give up once the remaining work has not shrunk for this many seconds, and also for this many rounds.
 _PATIENCE_SECONDS = 10.0
 _PATIENCE_ROUNDS = 5
-# The work has shrunk if it is below this share of the least so far.
+# The work counts as shrunk once it takes less than this share of the time that it took when it last shrank.
 _SHRUNK_SHARE = 0.9
 _QUIETER_TIME_ADVICE = (
     "if the writers can stop, use 'clusterboot restore' instead. Otherwise, wait for a quieter time"
@@ -32,7 +33,10 @@ class CatchUp:
         self._rounds_since_shrunk = 0
 
     def record_round(self, seconds: float, slow_keys: Mapping[bytes, float], now: float) -> None:
-        """Record how long a round took, and which huge keys it left out."""
+        """Record a round that took `seconds`.
+
+        `slow_keys` has the huge keys that still have to be copied, with the seconds that each key needs.
+        """
         self._needed_seconds = seconds + sum(slow_keys.values())
         self._rounds_since_shrunk += 1
         if self._needed_seconds < _SHRUNK_SHARE * self._least_seconds:
@@ -51,7 +55,10 @@ class CatchUp:
 
 
 def _or_longer_pause(round_seconds: float, max_pause: float) -> str:
-    """Return the end of a hint, if a longer pause can help. The next run's rounds may take twice as long."""
+    """Return the end of a hint that suggests a longer pause, or "" if that pause would exceed the maximum.
+
+    The suggestion is doubled, because the next run's rounds may take twice as long.
+    """
     needed_pause = round_seconds / ROUND_SHARE
     seconds = ceil(2 * max(needed_pause, max_pause))
     return f", or add --max-pause {seconds}" if seconds <= LONGEST_PAUSE else ""

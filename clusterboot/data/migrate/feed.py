@@ -21,14 +21,19 @@ from clusterboot.wire.raw import RawConnection, encode_command
 from clusterboot.wire.replies import raise_errors
 
 _ACK_SECONDS = 0.25
-# Unread writes are kept here, because in the source's output buffer they would use its memory.
+# Max bytes of unparsed writes that a feed keeps. They wait on this machine, because they would use the
+# source's memory if they waited in its output buffer.
 _MAX_UNREAD_BYTES = 2**30
-# Parsing goes in small portions, because the stream is read only between them, and must not fall behind.
+# Parse about this many bytes at a time. The stream is read only between two such portions, so a big portion
+# would make the feed fall behind.
 _PARSE_BYTES = 2**15
 
 
 class Feed:
-    """One primary's writes. `received` is the replication offset up to which they have arrived."""
+    """One primary's writes.
+
+    The stream has arrived up to the replication offset `received`, and is parsed up to the offset `parsed`.
+    """
 
     def __init__(self, connection: RawConnection, offset: int) -> None:
         self._connection = connection
@@ -56,7 +61,10 @@ class Feed:
         self._arrived.set()
 
     async def acknowledge(self) -> None:
-        """Keep the primary from dropping this reader. Its stream starts only after the first ACK."""
+        """Keep sending ACKs, so that the primary does not drop this reader.
+
+        The primary starts its stream only after the first ACK.
+        """
         while True:
             self._connection.acknowledge_nothing()
             await asyncio.sleep(_ACK_SECONDS)
@@ -70,35 +78,39 @@ class Feed:
             raise self._failure
 
     def commands(self) -> Iterator[list[tuple[list[bytes], int, int]]]:
-        """Yield the commands that have arrived, in portions, each with the offsets of its start and end."""
+        """Yield the commands that have arrived, in portions.
+
+        Each command comes with the replication offsets at which it starts and ends.
+        """
         if self.received < self._needed_offset:
             return
         data = b"".join(self._chunks)
         self._chunks.clear()
-        first_offset = self.parsed  # that of the first byte of `data`
-        end_offset = first_offset + len(data)
-        while self._needed_offset <= end_offset:
-            position = self.parsed - first_offset
+        data_start_offset = self.parsed
+        data_end_offset = data_start_offset + len(data)
+        while self._needed_offset <= data_end_offset:
+            position = self.parsed - data_start_offset
             min_command_bytes = self._needed_offset - self.parsed
-            # Doubling keeps a huge command from being parsed again for each further word.
+            # Take twice the bytes that the next command is known to need. Otherwise, a huge command would be
+            # parsed again for each of its words.
             size = max(2 * min_command_bytes, _PARSE_BYTES)
             piece = data[position : position + size]
             values, ends_in_piece, missing_bytes = parse_values(piece)
             commands = cast("list[list[bytes]]", values)
             ends = [self.parsed + end for end in ends_in_piece]
-            starts = [self.parsed, *ends]  # the last one is that of the next, incomplete command
+            starts = [self.parsed, *ends]  # the last entry is where the next, incomplete command starts
             self._needed_offset = self.parsed + len(piece) + missing_bytes
             self.parsed = starts[-1]
             yield list(zip(commands, starts, ends, strict=False))
-        unparsed = data[self.parsed - first_offset :]
+        unparsed = data[self.parsed - data_start_offset :]
         self._chunks.insert(0, unparsed)  # more chunks may have arrived between two portions
 
 
 @asynccontextmanager
 async def open_feed(fleet: Asker, primary: View) -> AsyncIterator[Feed]:
-    """Yield the feed of a primary, which has all writes from this moment on. Raises NodeFailed."""
-    # Ask for a file without keys. Redis 6.2 does not know that option, and sends all keys.
-    # Valkey is not told a version, because it would then wait for this reader in CLUSTER SETSLOT.
+    """Yield a feed that gets all of the primary's writes from this moment on. Raises NodeFailed."""
+    # Ask for an RDB file without keys. Redis 6.2 does not know that option, and sends all keys.
+    # Do not announce a server version. If Valkey got one, its CLUSTER SETSLOT would wait for this reader.
     capabilities = encode_command(b"REPLCONF", b"capa", b"eof", b"capa", b"psync2")
     no_keys = encode_command(b"REPLCONF", b"rdb-filter-only", b"")
     name = primary.name
@@ -122,7 +134,10 @@ async def open_feed(fleet: Asker, primary: View) -> AsyncIterator[Feed]:
 
 
 async def _note_save_progress(fleet: Asker, primary: View) -> None:
-    """Count a running save as progress. The stream starts only after it, which may take minutes."""
+    """Report the primary's running save as progress, because the stream starts only after the save.
+
+    A save may take minutes.
+    """
     while True:
         await asyncio.sleep(1)
         with suppress(NodeFailed):  # a node is silent while it forks

@@ -11,7 +11,7 @@ from clusterboot.errors import NodeFailed, Problem
 from clusterboot.wire.ask import Asker, ask_all, ask_each, ask_or_raise
 from clusterboot.wire.replies import parse_config, raise_errors
 
-# A pause ends on its own, so a node that is slow to answer is not waited for.
+# Wait only this long for the reply to CLIENT UNPAUSE, because the pause ends on its own anyway.
 _UNPAUSE_SECONDS = 1.0
 
 
@@ -29,27 +29,31 @@ async def resume_writes(fleet: Asker, names: Iterable[str]) -> None:
 
 
 class Fence:
-    """The fence of one source. `nodes` has the nodes that may have it."""
+    """The fence of one source. `nodes` names the nodes that may currently be fenced."""
 
     def __init__(self, fleet: Asker, nodes: Collection[str] = ()) -> None:
         self._fleet = fleet
         self.nodes = list(nodes)
 
     async def put_up(self, views: Views) -> None:
-        """Fence all nodes. Their views must have the original setting. Raises NodeFailed."""
+        """Fence all nodes. Each view must show the value of FENCE_SETTING from before the fence.
+
+        Raises NodeFailed.
+        """
 
         async def fence_node(name: str) -> None:
             original = to_int(views[name].config[FENCE_SETTING])
             value = FENCE + original
             await ask_or_raise(self._fleet, name, ("CONFIG", "SET", FENCE_SETTING, str(value)))
 
-        self.nodes = list(views)  # a node may get the fence even if its reply is lost
+        # Record all nodes first, because a node may be fenced even if its reply is lost.
+        self.nodes = list(views)
         _, problems = await ask_all(views, fence_node)
         if problems:
             raise NodeFailed(*problems.values())
 
     async def lift(self) -> list[Problem]:
-        """Set the original value back, and return the problems of the nodes that may keep the fence."""
+        """Set the original value back. Return a problem for each node that may still be fenced."""
 
         async def unfence_node(name: str) -> None:
             [reply] = await ask_or_raise(self._fleet, name, ("CONFIG", "GET", FENCE_SETTING))

@@ -27,13 +27,14 @@ from clusterboot.wire.raw import RawReply, any_rejected, encode_command, encode_
 from clusterboot.wire.replies import Rejected, permission_problem, raise_errors
 
 _INFO_REPLICATION = encode_command(b"INFO", b"replication")
-# Each name takes about 100 bytes of this machine's memory.
+# Give up if the backlog has more changed keys than this. Each key's name takes about 100 bytes of this
+# machine's memory.
 _MAX_CHANGED_KEYS = 10_000_000
 _REPLAYS_PER_REQUEST = 2000
 
 
 class Follower:
-    """Follows one primary. `copying` has the keys of the round that is under way."""
+    """Follows one primary. `copying` has the keys that the current round is copying."""
 
     def __init__(
         self,
@@ -44,7 +45,10 @@ class Follower:
         writer: KeyWriter,
         stack: AsyncExitStack,
     ) -> None:
-        """Take the target's `session`, and the followers' shared `writer`. `stack` closes the connections."""
+        """Take the target's `session`, and the `writer` that all followers share.
+
+        The follower's connections close with `stack`.
+        """
         self._origin = origin
         self._slots = set(origin.slots)
         self._feed = feed
@@ -56,7 +60,7 @@ class Follower:
         self.copying: set[bytes] = set()
 
     async def collect(self) -> None:
-        """Add all writes that the source has acknowledged so far to the backlog."""
+        """Extend the backlog until it has every write that the source has acknowledged so far."""
         name = self._origin.view.name
         [info] = await self._ask("INFO", [_INFO_REPLICATION])
         await self._feed.wait_for(_replication_offset(info))
@@ -80,7 +84,7 @@ class Follower:
         for keys in work.batches:
             started = now()
             await self._copy(keys)
-            if len(keys) == 1:  # only then is the time that of a single key
+            if len(keys) == 1:  # the time of a larger batch says nothing about a single key
                 self.backlog.note_copy(keys[0], now() - started)
         for keys in work.groups:
             started = now()
@@ -88,7 +92,7 @@ class Follower:
             for key in keys:
                 self.backlog.note_copy(key, now() - started)
         self.copying = set()
-        if paused and self.backlog.changed:  # a replay has failed
+        if paused and self.backlog.changed:  # a failed replay has left keys to copy again
             await self.apply(paused=True)
 
     def _served_keys(self, keys: list[bytes]) -> tuple[list[bytes], list[int]]:
@@ -105,7 +109,7 @@ class Follower:
         await self._write(keys, values)
 
     async def _write(self, keys: list[bytes], values: Values) -> None:
-        """Write the values, and delete the `keys` that have none."""
+        """Write the `values` to the target. Any of the `keys` without a value is deleted there."""
         await self._writer.overwrite(self._reader, self._target, values)
         some_are_gone = len(values.keys) < len(keys)
         if some_are_gone:
@@ -114,21 +118,26 @@ class Follower:
             await self._target.unlink(list(gone))
 
     async def _copy_for_replay(self, group: list[bytes]) -> None:
-        """Copy keys of one slot in a transaction, which also tells their replication offset."""
+        """Copy keys of one slot, and record the replication offset at which they were read.
+
+        One transaction reads both the keys and the offset, so that no write can come between them.
+        """
         keys, slots = self._served_keys(group)
         queued = [*encode_per_key(["DUMP"], keys), _INFO_REPLICATION]
         commands = [encode_command(b"MULTI"), *queued, encode_command(b"EXEC")]
         # A server that is over its maxmemory may refuse to queue commands.
         replies = await self._ask("EXEC", commands, ignore="^OOM|^EXECABORT")
-        exec_start = 1 + len(queued)  # the elements of EXEC's reply follow an OK, and a QUEUED for each
+        # The reply to MULTI comes first, then one QUEUED per command, and then the elements of EXEC's reply.
+        exec_start = 1 + len(queued)
         *dumps, info = replies[exec_start:]
-        # Fields would expire on the target while commands that extend their TTLs are on the way.
+        # Never replay a group that has field TTLs. A field could expire on the target while the command that
+        # extends its TTL is still on the way.
         has_field_ttls = any(isinstance(dump, bytes) and dump[0] in FIELD_TTL_TYPES for dump in dumps)
         if has_field_ttls or any_rejected(replies):
             self.backlog.cancel_replay(keys, permanently=has_field_ttls)
             await self._copy(keys)
             return
-        # The same goes for whole keys, so they get their TTLs only at the cutover.
+        # A whole key could expire too early in the same way, so a replayed key gets its TTL at the cutover.
         values = Values(keys, slots, dumps=cast("list[bytes]", dumps), expiry=[NO_TTL] * len(dumps))
         existing = values.only([dump is not None for dump in dumps])
         await self._write(keys, existing)
@@ -147,10 +156,11 @@ class Follower:
             return
         for slot, reply, (keys, _) in zip(slots, replies, replays, strict=True):
             if isinstance(reply, Rejected) and reply.denied:
-                # LSET stands for all replayed commands.
+                # Report LSET as the denied command. It stands for all replayed commands.
                 error = Rejected(reply, user=reply.user, command="LSET")
                 raise NodeFailed(permission_problem(self._target.owners[slot], [error]))
-            # A replay with two keys is a move like LMOVE, which may have carried an error to the other list.
+            # Copy the keys of a rejected replay again. Do the same for every replay with two keys, which is a
+            # move such as LMOVE: after a rejection, a move may have put a wrong element in its second list.
             if isinstance(reply, Rejected) or len(keys) > 1:
                 self.backlog.copy_again(keys)
 
@@ -160,7 +170,7 @@ class Follower:
         if not keys:
             return
         slots = slots_of(keys)
-        # A key that no command was replayed on is as its dump was.
+        # If no command was replayed on a key, the key still matches its dump, so EXISTS is enough.
         length_commands = [self.backlog.lengths.get(key, b"EXISTS") for key in keys]  # such as LLEN
         length_queries = [
             encode_command(command, key) for command, key in zip(length_commands, keys, strict=True)
@@ -187,7 +197,11 @@ class Follower:
     async def _set_ttls(
         self, expire_command: bytes, keys: list[bytes], slots: list[int], expiries: list[int]
     ) -> None:
-        """Send the command for each key that has a TTL. An expiry of MISSING, being negative, deletes it."""
+        """Send `expire_command` for each key that has a TTL.
+
+        A key that the source no longer has gets the expiry MISSING. That number is negative, so the command
+        deletes the key on the target.
+        """
         expiring_slots = []
         commands = []
         for slot, key, expiry in zip(slots, keys, expiries, strict=True):
@@ -199,7 +213,10 @@ class Follower:
             raise_errors(self._target.owners[slot], reply)
 
     async def _copy_read_counts(self, streams: Sequence[bytes]) -> None:
-        """Correct the lag that consumer groups report, because not all servers replicate its inputs."""
+        """Copy the read counts of the streams' consumer groups, from which a server computes a group's lag.
+
+        Replaying is not enough, because some servers do not replicate these counts.
+        """
         lacks_read_counts = any(view.version.major < 7 for view in self._writer.views.primaries)
         if not streams or lacks_read_counts:
             return

@@ -23,15 +23,15 @@ from clusterboot.events import FollowProgress, Note
 from clusterboot.wire.ask import ask_or_raise, now
 from clusterboot.wire.replies import raise_errors
 
-# The pause between two rounds, in which repeated writes to a key add up to one copy.
-_ROUND_PAUSE_SECONDS = 0.02
+# Wait this long between two rounds. A key that is written several times during the wait is copied only once.
+_SECONDS_BETWEEN_ROUNDS = 0.02
 # The write rate is measured over this many rounds.
 _RATE_ROUNDS = 50
 _REPORT_SECONDS = 0.25
 
 
 class Following:
-    """The followers of all shards. `libraries` are the functions that the target already got."""
+    """The followers of all shards. `libraries` are the function libraries already copied to the target."""
 
     def __init__(
         self,
@@ -46,10 +46,12 @@ class Following:
         self._target = target
         self.followers = followers
         self._libraries = libraries
-        self._functions_unchecked = True  # they were read before the feeds began
+        # The libraries were read before the feeds began, so the first `apply` has to read them again.
+        self._functions_unchecked = True
         self._watched: list[set[bytes]] = []  # the keys of each batch that is being compared
-        self._next_collection = asyncio.Event()  # set once a `collect` that has not begun yet is done
-        # Each entry has a time, and the number of writes until then.
+        # The next `collect` to start sets this event once it is done. One that is already running does not.
+        self._next_collection = asyncio.Event()
+        # Each entry has a time, and the total number of writes that were followed up to that time.
         self._write_totals = deque([(now(), 0)], maxlen=_RATE_ROUNDS)
         self._synced_at = now()  # the target has all writes from before this time
         self._warned_commands: set[str] = set()
@@ -63,7 +65,7 @@ class Following:
         """Return the recent write rate, and the lag."""
         first_at, first_writes = self._write_totals[0]
         last_at, last_writes = self._write_totals[-1]
-        seconds = max(last_at - first_at, _ROUND_PAUSE_SECONDS)
+        seconds = max(last_at - first_at, _SECONDS_BETWEEN_ROUNDS)
         return FollowProgress(rate=(last_writes - first_writes) / seconds, lag=now() - self._synced_at)
 
     async def report_progress(self) -> None:
@@ -73,7 +75,10 @@ class Following:
             self._session.report(self.progress())
 
     def warn_of_cross_slot_commands(self) -> bool:
-        """Warn about the commands that the target would have rejected. Return whether any is new."""
+        """Warn about cross-slot commands, which the target would have rejected.
+
+        Each command gets only one warning. Return whether this call has warned about any command.
+        """
         counts: Counter[str] = Counter()
         for follower in self.followers:
             counts += follower.backlog.cross_slot
@@ -134,12 +139,12 @@ class Following:
             slow_key = next(iter(slow_keys), None)
             note = f"waiting for the key {quoted_key(slow_key)} to be quiet" if slow_key else ""
             self._session.report(Note(note))
-            await asyncio.sleep(_ROUND_PAUSE_SECONDS)
+            await asyncio.sleep(_SECONDS_BETWEEN_ROUNDS)
         self._session.report(Note(""))  # clear the note
 
     @asynccontextmanager
     async def in_background(self, *, only_collect: bool = False) -> AsyncIterator[None]:
-        """Keep following during the block. The last round is finished, never cut short."""
+        """Keep following during the block. When the block ends normally, the current round is finished."""
         done = asyncio.Event()
 
         async def follow() -> None:
@@ -148,7 +153,7 @@ class Following:
                     await self.collect()
                 else:
                     await self._round()
-                await asyncio.sleep(_ROUND_PAUSE_SECONDS)
+                await asyncio.sleep(_SECONDS_BETWEEN_ROUNDS)
 
         async with task_group() as group:
             group.create_task(follow())
@@ -157,18 +162,23 @@ class Following:
 
     @asynccontextmanager
     async def only_stable(self, keys: set[bytes], differing: dict[bytes, str]) -> AsyncIterator[None]:
-        """Limit a comparison to keys that do not change from before it starts until after it ends."""
+        """Limit a comparison to the keys that do not change while it runs.
+
+        The block compares `keys`, and records each difference in `differing`. A key is removed from both, in
+        place, if it changes during the block, is still waiting for its copy, or is being replayed.
+        """
         self._drop_changing(keys)
         self._watched.append(keys)
         yield
-        if differing:  # a write that explains a difference may not have been collected yet
+        if differing:  # wait for one more collection, which may bring the write that explains a difference
             await self._next_collection.wait()
         self._watched = [other for other in self._watched if other is not keys]
         for key, kind in list(differing.items()):
             if key not in keys:  # it has changed during the comparison
                 del differing[key]
             elif kind == TTL_DIFFERS:
-                # Redis 6.2 tells only the remaining TTL, so a slow reply makes the copy's TTL too long.
+                # Copy the key again instead of reporting it. Redis 6.2 tells only the remaining TTL, so a
+                # slow reply makes the TTL on the target too long.
                 for follower in self.followers:
                     follower.backlog.copy_again([key])
                 del differing[key]
@@ -179,7 +189,8 @@ class Following:
     def _drop_changing(self, keys: set[bytes]) -> None:
         for follower in self.followers:
             backlog = follower.backlog
-            # Each intersection takes only as long as its smaller side, and the backlog may be huge.
+            # Subtract only the intersections, because the backlog may be huge. An intersection takes only as
+            # long as its smaller side.
             keys -= backlog.changed & keys
             keys -= backlog.waiting.keys() & keys
             keys -= backlog.replayed.keys() & keys
@@ -190,11 +201,12 @@ class Following:
         source = self._source
         libraries: dict[str, Library] = {}
         with source.session.rewording_errors():
-            for view in reversed(source.owners):  # as in a restore, the first shard's code counts
+            # Go backward, so that the first shard's version of a library wins, as it does in a restore.
+            for view in reversed(source.owners):
                 latest = await with_fresh_info(source.session.fleet, view)
                 count = latest.info.get("number_of_libraries")
                 may_have_libraries = count is None or to_int(count) != 0
-                if may_have_libraries:  # otherwise, no permission is needed
+                if may_have_libraries:  # a source without libraries needs no FUNCTION permission
                     libraries |= await read_libraries(source.session.fleet, view)
         if libraries == self._libraries:
             return

@@ -88,10 +88,13 @@ async def with_fence_settings(session: LiveSession, views: Views) -> Views:
 
 
 async def read_source_nodes(session: LiveSession, views: Views, table: CommandTable) -> list[SourceNode]:
-    """Return the nodes with their clients, and the module commands that they have run. Raises NodeFailed."""
+    """Return each node with its clients, and with the module write commands that it has run.
+
+    Raises NodeFailed.
+    """
 
     async def read(name: str) -> SourceNode:
-        # The name tells this connection from those of the application.
+        # Name this connection, so that it is not mistaken for one of the application's in CLIENT LIST.
         queries = (COMMAND_STATS, _SET_NAME, ("CLIENT", "LIST"))
         stats, _, client_list = await ask_or_raise(session.fleet, name, *queries)
         used_commands = (command.upper() for command in command_calls(as_text(stats)))
@@ -105,7 +108,10 @@ async def read_source_nodes(session: LiveSession, views: Views, table: CommandTa
 
 
 async def read_command_table(session: LiveSession, views: Views) -> CommandTable:
-    """Return the commands of the source's primaries, whose versions may differ. Raises NodeFailed."""
+    """Return the commands that the source's primaries know. Raises NodeFailed.
+
+    The primaries may run different versions, so one primary of each version is asked.
+    """
     rows: list[Any] = []
     one_per_version = {(view.kind, view.version): view for view in views.primaries}
     for view in one_per_version.values():
@@ -118,9 +124,10 @@ async def read_command_table(session: LiveSession, views: Views) -> CommandTable
 
 
 async def refuse_missing_commands(session: LiveSession, views: Views, *, try_psync: bool) -> None:
-    """Raise Refused if the source lacks or denies a command for following or fencing it.
+    """Raise Refused if the source lacks or denies a command that is needed to follow or fence it.
 
-    The harmless probe for PSYNC leaves a line in the server's log, so a real run just sends the real command.
+    PSYNC is probed only with `try_psync`, because the harmless probe leaves a line in the server's log. A
+    real run needs no probe, because it sends the real PSYNC.
     """
     owners = [view.name for view in views.values() if view.me.slots]
     follow_commands: list[Command] = [("REPLCONF",), ("COMMAND", "COUNT")]
@@ -129,7 +136,8 @@ async def refuse_missing_commands(session: LiveSession, views: Views, *, try_psy
     needed_to_follow = [(name, command) for name in owners for command in follow_commands]
     needed_to_fence = [(name, command) for name in views for command in _FENCE_COMMANDS]
     needed_to_fence += [(name, ("CLIENT", "PAUSE")) for name in owners]
-    # `status` would take a MULTI for the application's, so it is tried only for a user who may well lack it.
+    # Probe MULTI and EXEC only for a named user, who may well lack these permissions. The probe has a cost:
+    # `status` would later mistake its MULTI for a transaction of the application.
     has_named_user = any(node.auth and node.auth.username for node in session.topology.nodes)
     transaction_probes = []
     if has_named_user:
@@ -146,7 +154,7 @@ async def refuse_missing_commands(session: LiveSession, views: Views, *, try_psy
 
 
 def as_refusals(code: str, problems: Sequence[Problem]) -> list[Problem]:
-    """Return the problems of missing commands as refusals with this code."""
+    """Turn problems about denied or unknown commands into refusals with this `code`."""
     unknown = [problem for problem in problems if problem.cause is Cause.UNKNOWN_COMMAND]
     if unknown:
         return [needs_restore(code, unknown[0].message, unknown[0].node)]
@@ -156,7 +164,10 @@ def as_refusals(code: str, problems: Sequence[Problem]) -> list[Problem]:
 async def successor_warnings(
     source_fleet: Asker, source: View, fleet: Asker, targets: Sequence[View], used: Collection[str]
 ) -> list[Problem]:
-    """Return what an application with the `used` users will miss on the `targets` of a migration."""
+    """Return warnings about what the application has on the `source`, but will lack on the `targets`.
+
+    `used` names the ACL users that the application logs in as.
+    """
     requests = [source_fleet.ask(source.name, ACL_LIST, *config_queries(source))]
     for view in targets:
         requests.append(fleet.ask(view.name, ACL_LIST, *config_queries(view)))

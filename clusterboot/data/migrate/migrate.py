@@ -2,15 +2,17 @@
 
     check    that the source can be followed and fenced, and everything that `restore` checks
     attach   to each source primary's replication stream, which names every key that changes from then on
-    copy     all keys, as `restore` does. Changed keys wait, so that no old value overwrites a newer one
+    copy     all keys, as `restore` does. Changes are applied only afterward, so that no old value
+             overwrites a newer one
     follow   the changes, until one round of copying fits in the pause
     compare  all keys by value, while following
     save     the target's primaries, so that clients do not switch to nodes with nothing on disk
     cutover  pause writes, fence the source, copy the last changes, and check both sides
     switch   the clients with the user's command
-    save     all nodes of the target, because users delete the source afterward. Writes do not wait for this
+    save     all nodes of the target, because users delete the source afterward. Clients can already write
 
-Nothing is stored. Until the fence, the source is only read. After the cutover, only `undo` lifts the fence.
+A run stores no state. Until the fence, the source is only read. After the cutover, only `undo` lifts the
+fence.
 """
 
 from __future__ import annotations
@@ -52,15 +54,15 @@ from clusterboot.wire.ask import COMMAND_STATS, as_text, ask_each, round_trip_se
 
 # The commands that delete keys on the target, and that give replayed keys their TTLs.
 _KEY_WRITES = ("UNLINK", "PEXPIRE", "PEXPIREAT")
-# Each of these stands for the replayed commands of its type.
+# The permission check tests only these replayed commands. Each stands for the other commands of its type.
 _REPLAYED_WRITES = ("LSET", "SREM", "HINCRBY", "ZADD", "XDEL", "SETBIT", "SETRANGE")
 
 
 class MigrateRequest(NamedTuple):
     """What to migrate. With `discard`, the target may have keys. `max_pause` is in seconds.
 
-    `before_write` is called before the first write. `confirm` gets a function for the current lag, and
-    returns once the cutover may begin. `switch` points the clients at the target.
+    `before_write` is called before the first write. `confirm` is passed a function that returns the current
+    lag, and `confirm` returns once the cutover may begin. `switch` points the clients at the target.
     """
 
     source: LiveSession
@@ -74,7 +76,7 @@ class MigrateRequest(NamedTuple):
 
 
 async def migrate(session: Session, request: MigrateRequest) -> MigrateResult:
-    """Migrate a source to the session's cluster. An error carries its `partial_result`."""
+    """Migrate a source to the session's cluster. If this raises, the error has a `partial_result`."""
     migration = _Migration(session, request)
 
     def add_outcome(error: ClusterbootError) -> None:
@@ -133,7 +135,8 @@ class _Migration:
                 session.begin_phase("cutover", detail="", activity="cutting over")
                 pause_seconds = await cutover.run(following, request.max_pause)
             except NodeFailed as failed:
-                # A lost connection or a redirection is often only the symptom of a failover.
+                # If a primary has changed, report that instead. A lost connection or a redirection is often
+                # only the symptom of a failover.
                 changes = await cutover.primary_changes()
                 raise error_from(changes or failed.problems) from None
             self._result = self._result._replace(pause_seconds=pause_seconds, keys=cutover.target_keys)
@@ -143,7 +146,7 @@ class _Migration:
         finally:
             await cutover.resume_writes()
         await self._save_last_writes(cutover.target_views)
-        with suppress(NodeFailed):  # the command may have stopped the source
+        with suppress(NodeFailed):  # the user's switch command may have stopped the source
             nodes = await members.read_source_nodes(request.source, source.views, commands)
             addresses = tuple(client.get("addr", "") for client in refusals.application_clients(nodes))
             self._result = self._result._replace(clients=addresses)
@@ -151,7 +154,8 @@ class _Migration:
     async def _save_last_writes(self, views: Views) -> None:
         session = self._session
         self._result = self._result._replace(saving=True)
-        session.deadline.note_progress()  # the user's command had no time limit
+        # Restart the deadline, because the user's switch command had no time limit.
+        session.deadline.note_progress()
         async with session.running(self._request.source):
             shards = views.only(serving_nodes(views))
             detail = "the cutover is done, so clients can use the target now"
@@ -172,7 +176,10 @@ class _Migration:
         return source, target
 
     async def _check(self, source: Side, target: Side, cutover: Cutover) -> None:
-        """Raise what forbids a migration but not a restore, and warn about what clients will notice."""
+        """Run the checks that a migration needs beyond those of a restore.
+
+        Also warn about the differences that clients will notice.
+        """
         session = self._session
         request = self._request
         nodes = await cutover.check_source(attached=False)
@@ -254,10 +261,10 @@ class _Migration:
             await save_target(session, _owner_views(target))
         session.begin_phase("follow", "catching up", "catching up with the source")
         await following.catch_up(request.max_pause)
-        following.warn_of_cross_slot_commands()  # the user is asked next, whatever it returns
+        following.warn_of_cross_slot_commands()  # the result is ignored, because the user is asked anyway
         session.begin_phase("follow", "ready to cut over", "following the source")
         must_ask = True
-        while must_ask:  # ask again after a warning that came too late for the answer
+        while must_ask:  # if a new warning appears after the user has answered, ask again
             async with following.in_background():
                 await request.confirm(following.progress)
             await following.collect()
@@ -278,12 +285,12 @@ def _owner_views(side: Side) -> Views:
 
 
 async def undo(session: Session, source: LiveSession) -> MigrateResult:
-    """Lift the fence on all nodes of a source that answer. An error carries its `partial_result`."""
+    """Lift the fence on each source node that answers. If this raises, the error has a `partial_result`."""
     async with session.running(source, has_own_nodes=False):
         keys = await live_source(source)
         views, unreached = await keys.members()
         if views:
-            # If the source is standalone, the other members are replicas of the first.
+            # Only the first member needs this check. In a standalone source, the others are its replicas.
             first_member = next(iter(views.values()))
             raise_problems([refusals.replica_refusal(first_member)])
         views = await members.with_fence_settings(source, views)

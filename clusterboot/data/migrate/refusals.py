@@ -20,12 +20,13 @@ FEED_NAME = "clusterboot-migrate"
 # The name of the connection that lists a source's clients.
 ASKER_NAME = "clusterboot-check"
 MAX_LAG_SETTING = "min-replicas-max-lag"
-# Earlier versions cannot pause only writes, or let scripts pass the fence.
+# Each earlier version has one of two flaws: it cannot pause writes alone, or its scripts get past the fence.
 _OLDEST_SOURCE = Version(6, 2, 7)
 # Max characters of a command's name in a message.
 _MAX_SHOWN_COMMAND = 50
 
-# After an accident on the source, the target may have the last copy, which starting over would delete.
+# This advice is for accidents on the source. The target may then have the last copy of the keys, and starting
+# the migration over would delete that copy.
 CHECK_SOURCE = "make sure that the source still has its keys"
 UNCOMPARED_WARNING = warning(
     "not-compared",
@@ -41,7 +42,11 @@ needs_restore = partial(
 
 
 class SourceNode(NamedTuple):
-    """A node of the source: its `view`, the fields of each line of CLIENT LIST, and its `module_writes`."""
+    """A node of the source.
+
+    `clients` has the fields of each line of CLIENT LIST. `module_writes` names the write commands of modules
+    that the node has run.
+    """
 
     view: View
     clients: Sequence[Mapping[str, str]]
@@ -49,12 +54,15 @@ class SourceNode(NamedTuple):
 
 
 def source_refusals(nodes: Sequence[SourceNode], *, attached: bool) -> Iterator[Problem]:
-    """Yield what makes the source unsafe to follow or to fence. If `attached`, one feed is this run's."""
+    """Yield what makes the source unsafe to follow or to fence.
+
+    `attached` means that this run has opened its feeds, so one feed per node is expected.
+    """
     for rule in (_too_old, _fence_disabled, _module_writes, _other_databases):
         for node in nodes:
             if problem := rule(node):
                 yield problem
-                break  # one node is enough for each rule
+                break  # report each rule for only one node
     own_feeds = 1 if attached else 0
     for node in nodes:
         view = node.view
@@ -98,7 +106,8 @@ def _other_databases(node: SourceNode) -> Problem | None:
     used = [number for number, keys in view.databases.items() if keys]
     if problem := database_refusal(view.name, used):
         return problem
-    # A queue's database is often empty. A subscriber's database does not matter.
+    # Check the clients too, because a database that holds a queue is often empty although it is in use.
+    # Skip subscribers, because their database does not matter.
     for client in application_clients([node]):
         database = to_int(client.get("db", ""))
         is_subscriber = "P" in client.get("flags", "")
@@ -109,7 +118,10 @@ def _other_databases(node: SourceNode) -> Problem | None:
 
 
 def database_refusal(name: str, used: Collection[int], user: str = "keys") -> Problem | None:
-    """Return a refusal if any of the `used` databases is not database 0. `user` says what is in them."""
+    """Return a refusal if any of the `used` databases is not database 0.
+
+    `user` is the message's phrase for what occupies the databases.
+    """
     others = sorted(set(used) - {0})
     if not others:
         return None
@@ -124,7 +136,10 @@ def _other_databases_problem(name: str, *, others: list[int], user: str, databas
 
 
 def application_clients(nodes: Iterable[SourceNode]) -> Iterator[Mapping[str, str]]:
-    """Yield the lines of CLIENT LIST that are neither replication, nor a Sentinel, nor the asker."""
+    """Yield the application's lines of CLIENT LIST.
+
+    This leaves out replication links, Sentinels, and clusterboot's own connection (ASKER_NAME).
+    """
     for node in nodes:
         for client in node.clients:
             flags = client.get("flags", "")
@@ -154,7 +169,10 @@ def replica_refusal(view: View) -> Problem | None:
 
 
 def unreached_problem(failure: Problem, *, is_source: bool) -> Problem:
-    """Return the refusal for a member that cannot be asked, given why. It could be promoted unnoticed."""
+    """Return the refusal for a member that does not answer. `failure` says why it does not.
+
+    Such a member forbids a migration, because it could be promoted unnoticed.
+    """
     code = "cannot-fence" if is_source else "replica-behind"
     side = "source" if is_source else "target"
     message = f"a replica in the {side} could take over unnoticed: {failure.message}"
@@ -172,7 +190,8 @@ def still_fenced_warning(failure: Problem) -> Problem:
 
 def saved_fence_warnings(calls: Mapping[str, Collection[str]]) -> Iterator[Problem]:
     """Yield a warning if a fence may be in a config file. `calls` has the commands that each node has run."""
-    # Redis 6.2 does not count subcommands, but Sentinel sends SLAVEOF along with each CONFIG REWRITE.
+    # SLAVEOF also counts as a sign of a rewrite. Redis 6.2 has no statistics for subcommands such as CONFIG
+    # REWRITE, but Sentinel sends SLAVEOF along with each CONFIG REWRITE.
     names = [name for name, used in calls.items() if "config|rewrite" in used or "slaveof" in used]
     if names:
         message = f"a restart may bring the fence back, if CONFIG REWRITE has saved it on {join_few(names)}."
@@ -180,7 +199,10 @@ def saved_fence_warnings(calls: Mapping[str, Collection[str]]) -> Iterator[Probl
 
 
 def target_keys_refusal(source: Iterable[View], target: Iterable[View], *, discard: bool) -> Problem | None:
-    """Return a refusal if the target has keys. An empty source suggests that the arguments are swapped."""
+    """Return a refusal if the target has keys, unless `discard` allows them.
+
+    If the source is empty, even `discard` does not allow them, because the arguments may be swapped.
+    """
     keys = sum(view.key_count for view in target)
     source_is_empty = not any(view.key_count for view in source)
     may_discard = discard and not source_is_empty
@@ -197,11 +219,12 @@ def target_keys_refusal(source: Iterable[View], target: Iterable[View], *, disca
 
 
 def busy_target_refusal(before: Views, after: Views) -> Problem | None:
-    """Return a refusal if clients have written to the target between two looks."""
+    """Return a refusal if clients have written to the target between the views `before` and `after`."""
 
     def write_count(view: View) -> int:
         changes = to_int(view.info.get("rdb_changes_since_last_save", ""))
-        expired_fields = to_int(view.info.get("expired_fields", ""))  # these count as changes too
+        # The server counts each expired hash field as a change too, although no client has written it.
+        expired_fields = to_int(view.info.get("expired_fields", ""))
         return changes - expired_fields
 
     busy = [name for name, view in after.items() if write_count(view) > write_count(before[name])]
@@ -215,7 +238,10 @@ def busy_target_refusal(before: Views, after: Views) -> Problem | None:
 
 
 def role_changes(before: Views, after: Views, *, is_source: bool) -> Iterator[Problem]:
-    """Yield a problem for each node that may have lost writes, or taken some that were not followed."""
+    """Yield a problem for each primary that has restarted, failed over or changed slots, or is new.
+
+    Such a node may have lost writes, or may have accepted writes that were not followed.
+    """
     code = "source-changed" if is_source else "primary-changed"
     side = "source" if is_source else "target"
     hint = CHECK_SOURCE if is_source else None
@@ -254,10 +280,11 @@ def _lasting_keys(views: Iterable[View]) -> tuple[int, int]:
 def count_problem(
     source_before: Sequence[View], source_after: Sequence[View], target: Sequence[View], unserved: int
 ) -> Problem | None:
-    """Return a problem if the target has more or fewer keys without a TTL than the fenced source.
+    """Return a problem if the target and the fenced source have different numbers of keys without a TTL.
 
     That happens if somebody wrote to the target after the comparison. The source is counted before and
-    after the last copy, because it may still evict keys. `unserved` keys are in slots of other nodes.
+    after the last copy, because it may still evict keys. `unserved` is the number of keys that a node holds
+    in another node's slots. The counts may differ by that many.
     """
     most, source_hashes = _lasting_keys(source_before)
     least, _ = _lasting_keys(source_after)
@@ -271,7 +298,7 @@ def count_problem(
 
 
 def differing_problem(message: str) -> Problem:
-    """Return the problem for a target that differs from the source, although it has all followed writes."""
+    """Return the problem for a target that differs from the source even after all writes were applied."""
     return node_problem(
         "keys-differ",
         message,
@@ -280,7 +307,10 @@ def differing_problem(message: str) -> Problem:
 
 
 def quorum_warnings(views: Iterable[View]) -> Iterator[Problem]:
-    """Yield a warning if the source needs replicas for its writes, because the feed counts as one."""
+    """Yield a warning if the source accepts writes only while it has enough replicas.
+
+    The source counts the feed as a replica, which weakens that protection.
+    """
     owners = [view for view in views if view.me.slots]
     names = [view.name for view in owners if to_int(view.config.get(FENCE_SETTING, "")) > 0]
     if names:

@@ -16,7 +16,10 @@ _HINT = "change that on all nodes of the target before the cutover, also in thei
 def successor_problems(
     source: tuple[View, Users], targets: Sequence[tuple[View, Users]], used: Collection[str]
 ) -> Iterator[Problem]:
-    """Yield warnings about the targets' settings, and about the `used` users. Unknown values are left out."""
+    """Yield a warning for each setting, and each of the `used` users, that is worse on the `targets`.
+
+    A value that is unknown causes no warning.
+    """
     source_view, source_users = source
     source_settings = settings_of(source_view)
     gaps = []
@@ -28,10 +31,11 @@ def successor_problems(
         yield warning("settings-differ", message, names[0], hint=_HINT)
     faults = []
     for view, users in targets:
-        if not users:  # they are unknown
+        if not users:  # this node's users are unknown
             continue
         for user, fault in locked_out(source_users, users).items():
-            # A new cluster often has new passwords, which the clients get with its address.
+            # Do not warn about a different password. A new cluster often has new passwords, and the clients
+            # get them together with the new address.
             if user in used and fault is not Lockout.OTHER_PASSWORD:
                 faults.append(((user, fault), view.name))
     for (user, fault), names in group_pairs(faults).items():

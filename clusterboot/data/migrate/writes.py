@@ -1,7 +1,7 @@
 """What a command in a replication stream changes, and whether it can be replayed on another server. Pure.
 
 A server rewrites commands before it replicates them: scripts become their writes, BLPOP becomes LPOP,
-XREADGROUP becomes XCLAIM, and an expiry becomes DEL. So none of the commands here depends on time or chance.
+XREADGROUP becomes XCLAIM, and an expiry becomes DEL. So no command in the stream depends on time or chance.
 """
 
 from __future__ import annotations
@@ -19,7 +19,8 @@ SWEEPING = frozenset(b"FLUSHALL FLUSHDB SWAPDB SFLUSH TRIMSLOTS CLUSTER".split()
 # A replayed key gets its TTL only at the cutover, so these need no replay.
 TTL_CHANGES = frozenset(b"EXPIRE EXPIREAT PEXPIRE PEXPIREAT PERSIST".split())
 LIST_MOVES = frozenset((b"LMOVE", b"RPOPLPUSH"))
-# The commands that change one key and read no other, by the command that returns that key's length.
+# The replayable commands, each of which changes one key and reads no other key. They are grouped by data
+# type, under the command that returns the length of a key of that type.
 _REPLAYABLE = {
     b"LLEN": b"LPUSH RPUSH LPUSHX RPUSHX LPOP RPOP LSET LREM LINSERT LTRIM",
     b"SCARD": b"SADD SREM",
@@ -35,7 +36,7 @@ for _length_command, _names in _REPLAYABLE.items():
 _XADD_FLAGS = (b"NOMKSTREAM", b"KEEPREF", b"DELREF", b"ACKED")
 # Redis 6.2 can replicate a script itself, which may write to keys that it does not name.
 _SCRIPTS = (b"EVAL", b"EVALSHA")
-# Since Redis 7.0, a row in the reply to COMMAND has the rows of the subcommands at this index.
+# Since Redis 7.0, each row of COMMAND's reply lists the command's subcommands at this index.
 _SUBCOMMANDS_FIELD = 9
 
 
@@ -47,18 +48,23 @@ class KeyPositions(NamedTuple):
 
 
 class CommandTable(NamedTuple):
-    """A server's commands by name: the `positions` of their keys, and the `module_writes`."""
+    """A server's commands.
+
+    `positions` tells, by command name, where a command's keys are. `module_writes` names the write commands
+    of modules.
+    """
 
     positions: dict[bytes, KeyPositions]
     module_writes: frozenset[bytes]
 
 
 def command_table(rows: Iterable[Any]) -> CommandTable:
-    """Return the table for a reply to COMMAND. It omits the commands whose writes cannot be followed."""
+    """Build the table from a reply to COMMAND. Commands that cannot be followed get no `positions`."""
     positions = {}
     module_writes = set()
     for name, flags, first, last, step in _with_subcommands(rows):
-        # Redis 6.2 does not flag module commands, but nearly all are named like JSON.SET.
+        # Treat a name with a dot as a module command too. Redis 6.2 does not flag module commands, but nearly
+        # all of them are named like JSON.SET.
         if b"module" in flags or b"." in name:
             if b"write" in flags:
                 module_writes.add(name)
@@ -87,13 +93,17 @@ def _with_subcommands(rows: Iterable[Any]) -> Iterator[tuple[bytes, list[bytes],
 
 
 def changed_keys(name: bytes, words: Words, positions: KeyPositions) -> Words:
-    """Return the keys that a command may have changed. Too many are harmless: they are only copied."""
+    """Return the keys that a command may have changed.
+
+    The result may have extra words. That is harmless, because it only causes needless copies.
+    """
     if name.endswith(b"STORE") or name == b"PFMERGE":
         return words[1:2]  # the destination comes first
     if name in (b"COPY", b"BITOP"):
         return words[2:3]  # the destination follows the source, or the operation
     if name == b"SORT" or name.startswith(b"GEORADIUS"):
-        pairs = pairwise(words[2:])  # after the name and the key; a destination follows STORE or STOREDIST
+        # Skip the command's name and its source key. The destination is the word after STORE or STOREDIST.
+        pairs = pairwise(words[2:])
         return [key for option, key in pairs if option.upper().startswith(b"STORE")]
     return words[1:] if positions.movable else words[positions.keys]
 
@@ -113,8 +123,9 @@ def named_keys(name: bytes, words: Words, positions: KeyPositions) -> Words:
 
 
 def plain_form(name: bytes, words: Words, key: bytes) -> tuple[bytes, Words]:
-    """Return a command in the form in which a client can repeat its effect on `key`."""
-    # This is what HINCRBYFLOAT becomes. A replayed hash has no field TTLs to keep.
+    """Return the name and words of a command that a client can send to have the same effect on `key`."""
+    # HINCRBYFLOAT is replicated as this form of HSETEX. HSET has the same effect here, because a replayed
+    # hash has no field TTLs to keep.
     if name == b"HSETEX" and words[2:4] == [b"KEEPTTL", b"FIELDS"]:
         fields_and_values = words[5:]  # they follow HSETEX key KEEPTTL FIELDS count
         return b"HSET", [b"HSET", key, *fields_and_values]
@@ -122,7 +133,8 @@ def plain_form(name: bytes, words: Words, key: bytes) -> tuple[bytes, Words]:
         _, source, _destination, member = words
         plain_name = b"SREM" if key == source else b"SADD"
         return plain_name, [plain_name, key, member]
-    # The server has made the threshold exact, and accepts a LIMIT with that only from its primary.
+    # Remove LIMIT from an exact trim. The source has made the threshold exact ("="), and a server accepts
+    # LIMIT with an exact threshold only from its own primary.
     if name in (b"XADD", b"XTRIM"):
         start = 2  # after the name and the key
         while words[start].upper() in _XADD_FLAGS:
@@ -137,7 +149,7 @@ def plain_form(name: bytes, words: Words, key: bytes) -> tuple[bytes, Words]:
 
 
 def pop_of(words: Words) -> Words:
-    """Return what LMOVE or RPOPLPUSH does to its first list."""
+    """Return the LPOP or RPOP command that does what LMOVE or RPOPLPUSH does to its source list."""
     # LMOVE source destination LEFT|RIGHT LEFT|RIGHT, or RPOPLPUSH source destination
     is_lmove = len(words) > 3
     from_left = is_lmove and words[3].upper() == b"LEFT"
@@ -145,7 +157,10 @@ def pop_of(words: Words) -> Words:
 
 
 def read_count_commands(stream: bytes, groups: Any) -> Iterator[Words]:
-    """Yield the commands that give a stream's groups the read counts in a reply to XINFO GROUPS."""
+    """Yield the commands that set the read count of each consumer group of `stream`.
+
+    `groups` is the source's reply to XINFO GROUPS, which has those counts.
+    """
     if not isinstance(groups, list):  # an error, because the stream is gone
         return
     for row in groups:

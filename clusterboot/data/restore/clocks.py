@@ -30,9 +30,10 @@ class Clock(NamedTuple):
 
 
 class Clocks(NamedTuple):
-    """The `latest` clock in the target, and the `skews`: how far each primary is ahead of the source.
+    """The target's clocks, compared with the clock of one source server.
 
-    `skews` is in milliseconds, and omits primaries whose clocks agree with the source's.
+    `latest` is the clock that is furthest ahead in the target. `skews` has, by primary, how many milliseconds
+    that primary is ahead of the source. It omits the primaries whose clocks agree with the source's.
     """
 
     latest: Clock
@@ -63,7 +64,7 @@ async def _read_clock(fleet: Asker, name: str) -> Clock:
     microseconds = to_int(fields.get("server_time_usec", ""))
     if not microseconds:  # the server does not tell its time
         return Clock(ahead=0, error=inf)
-    # The server is taken to have read its clock halfway through the round trip.
+    # Assume that the server read its clock halfway through the round trip.
     server_ms = microseconds / 1000
     ahead_of_start = server_ms - start_ms
     ahead = ahead_of_start - half_round_trip

@@ -13,9 +13,9 @@ from clusterboot.core.nodes.versions import COMMON_FORMAT
 
 FOOTER_BYTES = 10
 _CRC_BYTES = 8
-# A key with a dump of this size is big.
+# A key counts as big if its dump has at least this many bytes.
 BIG_KEY_BYTES = 2**14
-# Types are only ever added, so those up to this one mean the same in Redis and in Valkey.
+# The RDB types up to this number mean the same in Redis and in Valkey, because types are only ever added.
 LAST_COMMON_TYPE = 21
 _REDIS_ONLY_TYPES = {
     22: "hashes that have or had field TTLs",
@@ -26,8 +26,8 @@ _REDIS_ONLY_TYPES = {
     27: "streams from Redis 8.6 or later",
     28: "arrays",
 }
-# A server expands intsets, ziplists and listpacks that exceed its limits. For each such type, these are the
-# bytes of its header that count the entries.
+# A server expands intsets, ziplists and listpacks that exceed its limits. Each of these encodings has a
+# header that states the number of entries. This table has the position of that number, by RDB type.
 _ENTRY_COUNT_FIELDS = {
     11: slice(4, 8),  # a set as an intset
     12: slice(8, 10),  # a sorted set as a ziplist
@@ -38,22 +38,24 @@ _ENTRY_COUNT_FIELDS = {
 }
 # An expanded entry takes up to this many more bytes.
 _ENTRY_BYTES = 64
-# A header has this count if there are too many entries.
+# A header states this number if the value has too many entries to count there.
 _UNKNOWN_COUNT = 0xFFFF
-# All those counts are within this many bytes, and LZF needs fewer than _PACKED_HEADER_BYTES for them.
+# The number of entries is always within this many bytes from the start of the header.
 _HEADER_BYTES = 10
+# In a value that LZF has compressed, this many bytes are more than enough to unpack the header.
 _PACKED_HEADER_BYTES = 64
 _STRING = 0
 _LIST_SINCE_REDIS_7 = 18
 _OLDER_LIST = 14
 _LISTS = (_OLDER_LIST, _LIST_SINCE_REDIS_7)
-# A member takes two bytes or more in a dump, and about 80 in a hash table.
+# A value that is neither a string nor a list grows by at most this factor. A member takes two bytes or more
+# in a dump, and about 80 bytes in a hash table.
 _MAX_EXPANSION = 40
-# LZF stores at most 264 bytes in three.
+# LZF shrinks data by at most this factor, because three compressed bytes stand for at most 264 bytes.
 MAX_COMPRESSION = 88
 # A compressed string starts with this byte.
 _LZF = 0xC3
-# The type of a module's value, and the byte that announces its 64-bit ID.
+# A module's value starts with these two bytes: its RDB type, and a marker for the 64-bit ID that follows.
 _MODULE_PREFIX = b"\x07\x81"
 # That ID has nine letters of six bits each, followed by ten bits for a version.
 _LETTER_SHIFTS = range(58, 9, -6)
@@ -67,7 +69,10 @@ def redis_only_kind(dump: bytes) -> str:
 
 
 def module_type(dump: bytes) -> str:
-    """Return the type of a module's value, as TYPE does (moduleTypeNameByID), or "" for other values."""
+    """Return the type name of a module's value, or "" for any other value.
+
+    This is the name that TYPE returns (see moduleTypeNameByID in the server's source).
+    """
     if not dump.startswith(_MODULE_PREFIX):
         return ""
     type_id = int.from_bytes(dump[2:10])  # the eight bytes after the prefix
@@ -75,7 +80,7 @@ def module_type(dump: bytes) -> str:
 
 
 def max_memory(dump: bytes) -> int:
-    """Return quickly how many bytes a value may need in memory, whatever the server's settings."""
+    """Return a quick estimate of the most bytes that a value needs in memory, under any server settings."""
     kind = dump[0]
     if kind in _LISTS:
         return MAX_COMPRESSION * len(dump)
@@ -88,7 +93,10 @@ def max_memory(dump: bytes) -> int:
 
 
 def expanded_memory(dump: bytes, *, compresses_lists: bool) -> int:
-    """Return about how many bytes a value needs if the server unpacks it, or else the size of its dump."""
+    """Return about how many bytes a value needs once the server has unpacked it.
+
+    For a value that the server does not unpack, return the size of the dump.
+    """
     kind = dump[0]
     if kind == _STRING:
         return max_memory(dump)
@@ -115,7 +123,7 @@ def _expanded_compact_size(dump: bytes) -> int:
 
 def _unpacked_list_size(dump: bytes) -> int:
     total = 0
-    _, position = _read_length(dump, start=1)  # skip the number of nodes
+    _, position = _read_length(dump, start=1)  # skip the number of quicklist nodes
     while position < len(dump) - FOOTER_BYTES:
         if dump[0] == _LIST_SINCE_REDIS_7:
             position += 1  # each node starts with a byte for its kind
@@ -125,7 +133,7 @@ def _unpacked_list_size(dump: bytes) -> int:
 
 
 def _read_string(dump: bytes, position: int) -> tuple[int, int, int]:
-    """Return the real size of the string at `position`, and where its stored bytes start and end."""
+    """Return the uncompressed size of the string at `position`, and where its stored bytes start and end."""
     if dump[position] != _LZF:
         size, start = _read_length(dump, position)
         return size, start, start + size
@@ -135,7 +143,7 @@ def _read_string(dump: bytes, position: int) -> tuple[int, int, int]:
 
 
 def _unpack_header(data: bytes) -> bytes:
-    """Return the first _HEADER_BYTES or more that LZF `data` stands for (lzf_decompress)."""
+    """Decompress the start of LZF `data`, up to _HEADER_BYTES or more. This follows lzf_decompress."""
     output = b""
     stream = iter(data)
     for control in stream:
@@ -147,7 +155,8 @@ def _unpack_header(data: bytes) -> bytes:
                 length += next(stream, 0)
             length += 2
             distance = 1 + next(stream, 0)
-            repeated = output[-distance:] * length  # a match may be longer than its distance
+            # The run to copy may be longer than `distance`. It then wraps around, and repeats those bytes.
+            repeated = output[-distance:] * length
             output += repeated[:length]
         if len(output) >= _HEADER_BYTES:
             break
@@ -155,25 +164,29 @@ def _unpack_header(data: bytes) -> bytes:
 
 
 def _read_length(dump: bytes, start: int) -> tuple[int, int]:
-    """Return the length that is stored at `start` (rdbLoadLen), and where it ends."""
-    first = int.from_bytes(dump[start : start + 1])  # 0 beyond the end
-    if first < 0x40:  # it has 6 bits
-        return first, start + 1
-    if first < 0x80:  # it has 14 bits
+    """Return the length that is stored at `start`, and the position after it. This follows rdbLoadLen."""
+    first_byte = int.from_bytes(dump[start : start + 1])  # 0 if `start` is beyond the end of the dump
+    if first_byte < 0x40:  # the length has 6 bits
+        return first_byte, start + 1
+    if first_byte < 0x80:  # the length has 14 bits
         end = start + 2
         return int.from_bytes(dump[start:end]) & 0x3FFF, end
-    further_bytes = 4 if first == 0x80 else 8  # it has 32 or 64 bits
+    further_bytes = 4 if first_byte == 0x80 else 8  # the length has 32 or 64 bits
     end = start + 1 + further_bytes
     return int.from_bytes(dump[start + 1 : end]), end
 
 
 def common_footer(dump: bytes) -> bytes:
-    """Return a footer that declares a value of a common type to be in the format that every Valkey reads.
+    """Return a new footer for a dump, which declares the RDB format that every Valkey reads.
 
-    RESTORE goes unchanged to replicas and into the AOF. With its own footer, a key from Redis would be lost
-    silently on a replica, or at a restart, unless 'rdb-version-check' is still relaxed there and then.
+    The dump's type must be one that Redis and Valkey have in common.
+
+    A primary passes RESTORE unchanged to its replicas and to its AOF. If a dump from Redis kept its original
+    footer, a replica or a restarted node would silently lose the key, unless that node had
+    'rdb-version-check' relaxed at that moment.
     """
-    # A CRC is linear, so the value need not be read again, and damage to it is still noticed.
+    # Adjust the old CRC instead of computing a new one, which works because a CRC is linear. That way, the
+    # value need not be read again, and the server still notices if the value is damaged.
     change = _footer_change(dump[-FOOTER_BYTES:-_CRC_BYTES])
     footer = int.from_bytes(dump[-FOOTER_BYTES:])
     return (footer ^ change).to_bytes(FOOTER_BYTES)
@@ -188,7 +201,7 @@ def _footer_change(rdb_format: bytes) -> int:
 
 
 def with_footer(value: bytes, rdb_format: int) -> bytes:
-    """Return a dump of a short `value`, which includes its type."""
+    """Return `value` with a footer, which makes it a dump. `value` must be short, and start with its type."""
     data = value + rdb_format.to_bytes(2, "little")
     crc = 0
     for byte in data:

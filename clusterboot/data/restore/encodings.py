@@ -10,8 +10,9 @@ from clusterboot.data.sources.batches import Batch
 from clusterboot.wire.ask import Asker
 from clusterboot.wire.replies import parse_config
 
-# The limits above which RESTORE expands a compact value, each with the command that counts the members and
-# a low estimate of the bytes that a member gains. Every version knows the "ziplist" names.
+# RESTORE expands a compact value that has more members than one of these settings allows. Each setting comes
+# with the command that counts a value's members, and with a low estimate of the bytes that each member gains.
+# The old "ziplist" names are used, because every version knows them.
 _MEMBER_LIMITS = {
     "hash-max-ziplist-entries": ("HLEN", 32),
     "zset-max-ziplist-entries": ("ZCARD", 64),
@@ -29,7 +30,7 @@ _SET_LISTPACKS_SINCE = (7, 2)
 
 
 async def read_encodings(fleet: Asker, views: Iterable[View]) -> dict[str, int]:
-    """Return the lowest value of each setting on these servers; none if they refuse CONFIG."""
+    """Return the lowest value of each setting on these servers. The result is empty if all refuse CONFIG."""
     commands = [("CONFIG", "GET", setting) for setting in _SETTINGS]
     lowest: dict[str, int] = {}
     replies_by_node = await asyncio.gather(*(fleet.ask(view.name, *commands) for view in views))
@@ -51,7 +52,10 @@ def loader_settings(target: Mapping[str, int], loader: View) -> dict[str, int]:
 
 
 def lower_limits(target: Mapping[str, int], source: Mapping[str, int]) -> dict[str, int]:
-    """Return the target's limits that the source's compact values may exceed; all if `source` is unknown."""
+    """Return the target's member limits that are lower than the source's, so that compact values may grow.
+
+    If the source's settings are unknown (`source` is empty), return all of the target's member limits.
+    """
     limits = {}
     for name in _MEMBER_LIMITS:
         if name not in target:
@@ -65,16 +69,17 @@ def lower_limits(target: Mapping[str, int], source: Mapping[str, int]) -> dict[s
 
 
 async def sizes_on_target(batch: Batch, sizes: list[int], limits: Mapping[str, int]) -> list[int]:
-    """Return the keys' `sizes`, with the growth of those that exceed the target's `limits`."""
+    """Return the keys' `sizes` on the target. A key grows if it exceeds one of the target's `limits`."""
     if not limits:
         return sizes
-    min_bytes = 2 * min(limits.values())  # a member takes two bytes or more
+    # A member takes two bytes or more, so a key up to this size cannot exceed any limit.
+    min_bytes = 2 * min(limits.values())
     large = batch.only([size > min_bytes for size in sizes])
     kinds = await large.texts("TYPE")
     encodings = await large.texts("OBJECT ENCODING")
     key_settings = []  # the name of the limit that applies to each large key
     for kind, encoding in zip(kinds, encodings, strict=True):
-        # The settings for hashes and sorted sets are asked for by their "ziplist" names.
+        # For hashes and sorted sets, `limits` has the settings under their "ziplist" names.
         name_in_setting = encoding if kind == "set" else encoding.replace("listpack", "ziplist")
         key_settings.append(f"{kind}-max-{name_in_setting}-entries")
     growth: dict[bytes, int] = {}

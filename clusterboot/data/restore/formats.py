@@ -29,7 +29,8 @@ from clusterboot.local.binary import Binary
 from clusterboot.wire.ask import Asker, as_text
 from clusterboot.wire.replies import raise_errors
 
-# A dump from Redis 7.4 with a type that does not exist. The error shows whether its format was accepted.
+# A probe: a dump in the format of Redis 7.4, with a type that does not exist. RESTORE always rejects it, and
+# the error shows whether the server objects to the format or only to the type.
 _FOREIGN_BYTES = dumps.with_footer(value=b"\xff", rdb_format=COMMON_FORMAT + 1)
 _FOREIGN_DUMP = _FOREIGN_BYTES.decode(errors="surrogateescape")
 _FORMAT_ERROR = "payload version"
@@ -74,7 +75,7 @@ async def _format_refusal(fleet: Asker, written: RdbFormat, source: str, views: 
 
 
 def non_readers(written: RdbFormat, views: Views) -> list[View]:
-    """Return the nodes that would receive keys in a format that is not theirs to read."""
+    """Return the nodes that would receive keys, but do not read the format `written` by default."""
     return [view for view in receivers(views) if not rdb_readable(written, rdb_format_of(view))]
 
 
@@ -90,16 +91,19 @@ async def _is_strict(fleet: Asker, owner: View) -> bool:
 def choose_loader(
     binaries: Iterable[Binary], files: Sequence[RdbFile], views: Views, encodings: Mapping[str, int]
 ) -> Loader:
-    """Return the first server that loads all files and whose DUMP all nodes can read. Raises UsageError.
+    """Return the first local server that can load all files, and whose dumps all target nodes can read.
 
-    For files from Redis and a Valkey target, Redis comes first: it can name the keys that Valkey cannot read.
+    A server that loads the files only with a relaxed version check is the last choice. So for files from
+    Redis and a Valkey target, Redis is preferred, because it can name the keys that Valkey cannot read.
+    Raises UsageError.
     """
-    # The target has passed `file_format_refusal`, so it is relaxed if any file is foreign to it.
+    # If the target does not read some file's format by default, its version check must be relaxed.
+    # Otherwise, `file_format_refusal` would already have refused that file.
     target_is_relaxed = any(non_readers(file.format, views) for file in files)
     reasons = []
     fallback = None
     for binary in binaries:
-        # The rules for versions take a view, so describe the binary as its INFO would.
+        # The functions that compare versions take a `View`, so build one with the binary's INFO field.
         info = {f"{binary.kind.lower()}_version": binary.version}
         local = View(name="", ip="", peers=(), info=info)
         local_format = rdb_format_of(local)
