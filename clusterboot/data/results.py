@@ -64,7 +64,11 @@ class Difference(NamedTuple):
 
 
 class CompareResult(NamedTuple):
-    """How many of the source's `keys` were read, the `counts` of differences by kind, and the first ones."""
+    """What a comparison found.
+
+    `keys` is how many of the source's keys were read. `counts` has the number of differences by kind, and
+    `differences` lists the first few.
+    """
 
     keys: int = 0
     counts: Mapping[str, int] = {}
@@ -81,10 +85,11 @@ class CompareResult(NamedTuple):
 class MigrateResult(NamedTuple):
     """What a migration did: its `copy`, the writes that it `followed`, and the keys that it `compared`.
 
-    `pause_seconds` is how long writes had to wait until the target was complete, and None before that.
-    `fenced` is whether the source may be refusing writes. `clients` has the host of each connection that the
-    source still had at the end. `unfenced` names the nodes whose fence --undo has lifted. `saving` means
-    that the clients may have switched, but the target does not have all keys on disk yet.
+    `pause_seconds` is how long writes had to wait at the cutover. It is None until the cutover is complete.
+    `fenced` is whether the source may be refusing writes. `clients` has the address of each application
+    connection that the source still had at the end. `unfenced` names the nodes whose fence --undo has
+    lifted. `saving` means that the clients may have switched, but the target does not have all keys on disk
+    yet.
     """
 
     copy: RestoreResult = RestoreResult()

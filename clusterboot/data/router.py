@@ -79,14 +79,15 @@ class Router:
             retried = await self.ask_once(label, retry_slots, retry_commands)
             for index, reply in zip(indexes, retried, strict=True):
                 replies[index] = reply
-        if self._session.waiting:  # clear the note of `_wait_for`
+        if self._session.waiting:  # clear the note that `_wait_for` has shown
             self._session.waiting = ""
             self._session.report(Note(""))
         return replies
 
     async def count_missing(self, slots: Sequence[int], keys: Sequence[bytes]) -> int:
         """Return how many of these keys the cluster is not known to have."""
-        # This needs no further permission: RESTORE looks for the key before it rejects the invalid dump.
+        # Probe with an invalid RESTORE, so that the user needs no further permission.
+        # The server looks for the key before it rejects the dump, so BUSYKEY means that the key exists.
         probes = [encode_command(b"RESTORE", key, b"0", b"x") for key in keys]
         replies = await self.ask("RESTORE", slots, probes)
         missing = [reply for reply in replies if not str(reply).startswith("BUSYKEY")]
@@ -116,7 +117,7 @@ class Router:
         replies_by_node, problems = await ask_all(commands_by_node, send_to)
         if problems:
             raise NodeFailed(*problems.values())
-        # The usual case of a restore, in which the replies need not be put back in order.
+        # In a restore, all replies are usually OK. They then need not be put back in order.
         are_all_ok = all(replies.count(b"OK") == len(replies) for replies in replies_by_node.values())
         if are_all_ok:
             return [b"OK"] * len(nodes)
@@ -126,7 +127,7 @@ class Router:
 
     async def _send(self, node: str, label: str, commands: list[bytes | Pieces]) -> list[RawReply]:
         connection = self._connections.get(node)
-        # A server closes idle connections after its `timeout`.
+        # Reconnect if necessary, because a server closes idle connections after its `timeout`.
         if connection is None or connection.closed:
             connection = await self._stack.enter_async_context(self._session.fleet.raw(node))
             self._connections[node] = connection
@@ -150,24 +151,27 @@ class Router:
 
 
 class Routers:
-    """One router to the target for each worker of a scan, because a connection serves one batch at a time."""
+    """One router to the target for each worker of a scan.
+
+    Workers cannot share a router, because a connection serves one batch at a time.
+    """
 
     def __init__(self, session: Session, views: Views) -> None:
         self._session = session
         self._views = views
-        self._by_worker: dict[AsyncExitStack, Router] = {}
+        self._router_by_worker: dict[AsyncExitStack, Router] = {}
 
     def for_worker(self, stack: AsyncExitStack, source_database: int) -> Router:
         """Return the router of the worker whose connections close with `stack`."""
-        if stack not in self._by_worker:
+        if stack not in self._router_by_worker:
             database = self._session.selection.target_database(source_database)
-            self._by_worker[stack] = Router(self._session, self._views, database=database, stack=stack)
-            stack.callback(self._by_worker.pop, stack)  # forget the router when its worker ends
-        return self._by_worker[stack]
+            self._router_by_worker[stack] = Router(self._session, self._views, database=database, stack=stack)
+            stack.callback(self._router_by_worker.pop, stack)  # forget the router when its worker ends
+        return self._router_by_worker[stack]
 
 
 class NestedRouter(Router):
-    """A router for commands whose replies may be big, or lists. These are `Nested` values."""
+    """A router for commands whose replies may be big or may be lists. Its replies are `Nested` values."""
 
     async def _exchange(
         self, connection: RawConnection, label: str, commands: Pieces, count: int

@@ -37,14 +37,14 @@ from clusterboot.wire.replies import Rejected, permission_problem, raise_errors
 _SLOT_INDEX_BYTES = 16
 # Bytes per key in a server's tables, which MEMORY USAGE omits.
 _TABLE_BYTES = 24
-# Max bytes by which a RESTORE command exceeds its key's size in memory.
+# A RESTORE command is at most this many bytes larger than its key is in memory.
 _COMMAND_OVERHEAD_BYTES = 64
-# Allows for hash tables that grow in steps and for clients that keep writing.
+# The keys' memory is multiplied by this factor, because hash tables grow in steps and clients keep writing.
 _HEADROOM_FACTOR = 1.1
 
 
 class Options(NamedTuple):
-    """The user's choices. `command_with` returns their command line with more words, for hints."""
+    """The user's choices. `command_with` returns the user's command line with words added, for hints."""
 
     existing: OnExisting | None
     dry_run: bool
@@ -52,7 +52,10 @@ class Options(NamedTuple):
 
 
 class _SkippedFile(NamedTuple):
-    """A file whose `keys` were not measured. They need at most `max_bytes` on the owners of its `slots`."""
+    """A file whose keys were not measured. `keys` is their number.
+
+    Together, the keys need at most `max_bytes` on the primaries that own the file's `slots`.
+    """
 
     slots: Slots
     keys: int
@@ -100,14 +103,15 @@ class Inventory:
         self.libraries: dict[str, Library] = {}
         self.source_databases: set[int] = set()
         self._sent_bytes: Counter[str] = Counter()
-        self._key_hashes: dict[Source, set[int]] = {}
-        self._skipped: dict[Source, _SkippedFile] = {}
+        self._key_hashes_by_source: dict[Source, set[int]] = {}
+        self._skipped_by_source: dict[Source, _SkippedFile] = {}
         self._warned_of_clocks = False
 
     async def add(self, source: Source, later: Sequence[Source], *, may_overlap: bool) -> None:
         """Add a source. Raises if anything forbids restoring it.
 
-        The `later` sources will be added after it. `may_overlap` means that other sources may share its keys.
+        `later` has the sources that will be added after this one. `may_overlap` means that another source
+        may have some of the same keys.
         """
         session = self._session
         origins = await source.origins()
@@ -127,8 +131,9 @@ class Inventory:
         needs_types = any(self.checks.needs_types(origin) for origin in origins)
         must_measure = self._dry_run or may_overlap or values_will_grow or needs_types
         if not must_measure:
+            # Avoid measuring the keys if possible, because that scan would take a third of the run.
             skipped = await self._try_skipping(source, origins, counts.total())
-            if skipped:  # the scan would take a third of the run
+            if skipped:
                 self.keys += counts.total()
                 return
         await self._add_keys(source, origins, limits, may_overlap=may_overlap)
@@ -183,7 +188,10 @@ class Inventory:
                 self._session.warn([clock_warning(clocks.skews, origin)])
 
     async def _find_lower_limits(self, origin: Origin) -> tuple[dict[str, int], bool]:
-        """Return the target's encoding limits that may be below a server's, and whether any certainly is."""
+        """Return the target's encoding limits that may be lower than those of a source server.
+
+        The second result is True if a limit is known to be lower, and False if that is only possible.
+        """
         if not origin.live:  # a file is loaded with the target's limits
             return {}, False
         if not self._growth_matters or not self.encodings:
@@ -195,7 +203,7 @@ class Inventory:
         return limits, is_certain
 
     async def _try_skipping(self, source: Source, origins: Sequence[Origin], keys: int) -> bool:
-        """Return whether a source's keys need not be measured. A skipped file is recorded."""
+        """Return whether a source's keys need not be measured. If so, and it is a file, record the file."""
         targets = slot_owners(self._views)
         size = sum(data_size(origin.view.info) for origin in origins)
         if not isinstance(source, FileSource):
@@ -207,21 +215,21 @@ class Inventory:
         if largest > self.checks.max_harmless_bytes():
             return False
         max_bytes = 2 * (size + keys * _SLOT_INDEX_BYTES)
-        self._skipped[source] = _SkippedFile(
+        self._skipped_by_source[source] = _SkippedFile(
             slots=origin.slots, keys=keys, max_bytes=max_bytes, max_key_bytes=largest
         )
-        if not self.has_ample_memory(self._views):  # this now counts the file
-            del self._skipped[source]
+        if not self.has_ample_memory(self._views):  # this includes the file that was just recorded
+            del self._skipped_by_source[source]
             return False
         return True
 
     def has_ample_memory(self, views: Views) -> bool:
-        """Return whether the skipped files fit, however unevenly their keys are spread over their slots."""
+        """Return whether the skipped files fit, even if a file's keys all go to the same primary."""
         for view in slot_owners(views):
             limit = _maxmemory(view)
             if not limit:
                 continue
-            files = [file for file in self._skipped.values() if file.slots & view.me.slots]
+            files = [file for file in self._skipped_by_source.values() if file.slots & view.me.slots]
             if not files:
                 continue
             unmeasured = sum(file.max_bytes for file in files)
@@ -232,8 +240,8 @@ class Inventory:
 
     async def measure_skipped_files(self) -> None:
         """Measure the skipped files after all, because later files or clients have used up the margin."""
-        while self._skipped:
-            source, file = self._skipped.popitem()
+        while self._skipped_by_source:
+            source, file = self._skipped_by_source.popitem()
             self._session.begin_phase("check", source.name, f"reading {source.name}")
             self.keys -= file.keys
             origins = await source.origins()
@@ -279,12 +287,15 @@ class Inventory:
     def _correction(
         self, source: Source, origins: Sequence[Origin], totals: KeyTotals, keys: int, measured_bytes: int
     ) -> float:
-        """Return the factor between the `measured_bytes` of so many `keys` and what they really need."""
+        """Return the factor that turns the `measured_bytes` into the memory that the keys really need.
+
+        `keys` is the number of keys that were measured.
+        """
         # MEMORY USAGE omits the server's tables and only samples big values, so take the total from INFO.
         size = sum(data_size(origin.view.info) for origin in origins)
         keys_in_info = max(1, keys + totals.outdated)
         total = keys * size / keys_in_info  # without the share of the outdated keys
-        if self._session.selection.is_partial:  # INFO also counts the other keys
+        if self._session.selection.is_partial:  # INFO is of no use, because it includes unselected keys
             total = measured_bytes + keys * _TABLE_BYTES
         total += keys * _SLOT_INDEX_BYTES
         correction = max(1.0, total / max(1, measured_bytes))
@@ -301,7 +312,8 @@ class Inventory:
             return  # no libraries: skip the query, so that the user does not need FUNCTION permissions
         with origin.rewording_errors():
             incoming = await read_libraries(origin.fleet, origin.view)
-        if not incoming and "number_of_libraries" in origin.view.info:  # it has some, but lists none
+        # At this point, the INFO field means that the server has libraries, even if it has listed none.
+        if not incoming and "number_of_libraries" in origin.view.info:
             message = f"the functions of {origin.source} are not restored: it has FUNCTION renamed or "
             message += "disabled."
             hint = "load them manually on all primaries"
@@ -319,7 +331,7 @@ class Inventory:
         # Store hashes of the key names, which need less memory than the names themselves.
         database = batch.database
         key_by_hash = {hash((database, key)): key for key in batch.keys}
-        for other, seen in self._key_hashes.items():
+        for other, seen in self._key_hashes_by_source.items():
             if other is source:
                 continue
             if shared := seen.intersection(key_by_hash):
@@ -327,7 +339,7 @@ class Inventory:
                 message = f"{other.name} and {source.name} both have the key {key}."
                 hint = "restore the newer source first, and then the older one with --existing keep"
                 raise Refused(refusal("backup-overlaps", message, hint=hint))
-        self._key_hashes.setdefault(source, set()).update(key_by_hash)
+        self._key_hashes_by_source.setdefault(source, set()).update(key_by_hash)
 
     async def _growth(self, batch: Batch, target: Router, sizes: list[int]) -> list[int]:
         """Return how many bytes each key adds to the target."""
@@ -342,7 +354,7 @@ class Inventory:
         self.existing += len(replies) - absent_count
         pairs = zip(sizes, replies, strict=True)
         if self._policy == "replace":
-            # A key that shrinks may be written last, so do not count on the memory that it frees.
+            # Count a key that shrinks as 0. It may be written last, so the memory that it frees is no help.
             return [
                 max(0, size - old_size) if isinstance(old_size, int) else size for size, old_size in pairs
             ]

@@ -21,7 +21,7 @@ from clusterboot.data.sources.local_memory import MEMORY_PER_DUMP_BYTE, spare_me
 from clusterboot.errors import Problem, Refused, raise_problems, refusal, warning
 
 # Keys up to this size are not checked, because they are never too big to restore and never block a server.
-_BIG_KEY_BYTES = 2**20
+_MAX_UNCHECKED_BYTES = 2**20
 # Redis and Valkey dump these types alike.
 _PORTABLE_TYPES = {"string", "list", "set", "zset"}
 
@@ -29,7 +29,8 @@ _PORTABLE_TYPES = {"string", "list", "set", "zset"}
 class KeyChecks:
     """The checks for one restore. `largest_key` has the size of each primary's biggest measured key.
 
-    `check_types` and `check_sizes` run if the keys are measured first, and `check_values` during the copy.
+    `check_types` and `check_sizes` run before the copy, but only if the keys are measured. `check_values`
+    runs during the copy.
     """
 
     def __init__(self, session: Session, views: Views, limits: SizeLimits) -> None:
@@ -40,20 +41,20 @@ class KeyChecks:
         lowest_limits = [min(limits[view.name].values()) for view in slot_owners(views)]
         self._max_value_bytes = min(lowest_limits)
         self._is_foreign_by_format: dict[int | None, bool] = {}
-        self._unreadable: Counter[str] = Counter()
-        self._examples: dict[str, bytes] = {}
+        self._unreadable_by_kind: Counter[str] = Counter()
+        self._example_by_kind: dict[str, bytes] = {}
         self._warned_of_compaction = False
         self.largest_key: Counter[str] = Counter()
 
     def is_foreign(self, origin: Origin) -> bool:
-        """Return whether a server's dumps go from Redis to Valkey, which reads only some of them."""
+        """Return whether `origin` runs Redis, and its dumps go to Valkey nodes that read only some types."""
         written = rdb_format_of(origin.view)
         if written not in self._is_foreign_by_format:
             self._is_foreign_by_format[written] = bool(non_readers(written, self._views))
         return self._is_foreign_by_format[written]
 
     def needs_types(self, origin: Origin) -> bool:
-        """Return whether a server may well have keys that the target cannot read."""
+        """Return whether a server is likely to have key types that the target cannot read."""
         if self.is_foreign(origin):
             return True
         return any(missing_modules(view, [origin.view]) for view in self._receivers)
@@ -77,13 +78,16 @@ class KeyChecks:
             return False
         if origin.view.modules:
             return True
-        # Vector sets are built in, so they are not among the modules.
+        # Vector sets need a check of their own. They are built in, so `view.modules` does not list them.
         return any(
             module_data.modules_needed(module_data.VECTOR_SET, origin.view, view) for view in self._receivers
         )
 
     async def check_types(self, batch: Batch) -> None:
-        """Raise Refused if a module is missing, and count keys for `refuse_unreadable`."""
+        """Raise Refused if the target lacks a module that one of the keys needs.
+
+        Also count the keys that only Redis can read. `refuse_unreadable` reports them later.
+        """
         is_foreign = self.is_foreign(batch.origin)
         if not (is_foreign or self._has_module_types(batch.origin)):
             return
@@ -97,7 +101,10 @@ class KeyChecks:
                 self._count_unreadable(values)
 
     async def check_values(self, reader: KeyReader, values: Values) -> None:
-        """Raise Refused if the target cannot take a value. It may be new, or may not have been measured."""
+        """Raise Refused if the target cannot accept one of the values.
+
+        The earlier checks may have missed a value, because it is new or because its source was not measured.
+        """
         origin = reader.origin
         self._check_value_sizes(values)
         if self._has_module_types(origin):
@@ -117,7 +124,7 @@ class KeyChecks:
         if module_data.TIME_SERIES in examples and not self._warned_of_compaction:
             series = [key for key, kind in zip(keys, kinds, strict=True) if kind == module_data.TIME_SERIES]
             problem = await module_data.compaction_warning(origin, reader.database, series)
-            if problem and not self._warned_of_compaction:  # another batch may have been faster
+            if problem and not self._warned_of_compaction:  # another batch may have warned during the await
                 self._warned_of_compaction = True
                 self._session.warn([problem])
 
@@ -125,34 +132,34 @@ class KeyChecks:
         for key, dump in zip(values.keys, values.dumps, strict=True):
             if dump[0] > dumps.LAST_COMMON_TYPE:
                 kind = dumps.redis_only_kind(dump)
-                self._unreadable[kind] += 1
-                self._examples[kind] = key
+                self._unreadable_by_kind[kind] += 1
+                self._example_by_kind[kind] = key
 
     def refuse_unreadable(self) -> None:
         """Raise Refused if keys were found that only Redis can read."""
-        if self._unreadable:
+        if self._unreadable_by_kind:
             kinds = [
-                f"{kind} ({count:,}, such as {quoted_key(self._examples[kind])})"
-                for kind, count in sorted(self._unreadable.items())
+                f"{kind} ({count:,}, such as {quoted_key(self._example_by_kind[kind])})"
+                for kind, count in sorted(self._unreadable_by_kind.items())
             ]
             message = f"Valkey cannot read the source's {join_words(kinds)}."
             hint = "copy the other keys with --match, and recreate these; or restore into Redis"
             raise Refused(refusal("versions-cannot-load", message, hint=hint))
 
     async def check_sizes(self, batch: Batch, sizes: list[int], owners: Sequence[str]) -> None:
-        """Refuse keys too big for their owner to accept, and warn about keys that would block it too long.
+        """Refuse a key that is too big for its new primary, and warn if a key would block that node too long.
 
         `owners` has each slot's primary in the target.
         """
         origin = batch.origin
-        if max(sizes, default=0) <= _BIG_KEY_BYTES:
+        if max(sizes, default=0) <= _MAX_UNCHECKED_BYTES:
             return
         for key, slot, size in zip(batch.keys, batch.slots, sizes, strict=True):
-            if size <= _BIG_KEY_BYTES:
+            if size <= _MAX_UNCHECKED_BYTES:
                 continue
             owner = self._views[owners[slot]]
             self.largest_key[owner.name] = max(size, self.largest_key[owner.name])
-            if size > self._max_copied_bytes():  # only its dump shows whether it really is too big
+            if size > self._max_copied_bytes():  # the size in memory is only a clue, so check the dump's size
                 only_this_key = batch._replace(keys=[key], slots=[slot])
                 dumped = await only_this_key.values()
                 self._check_value_sizes(dumped)
@@ -176,7 +183,7 @@ class KeyChecks:
 
 def _big_key_refusal(key: bytes, size: int, limits: SizeLimits) -> Problem:
     message = f"the key {quoted_key(key)} is {megabytes(size)}, more than the nodes accept in one command."
-    # Larger keys may follow, so a limit is raised to at least its default.
+    # The hint raises each limit to at least its default, because larger keys may follow.
     with_margin = size * 5 // 4
     needed = {setting: max(with_margin, default) for setting, default in target_checks.SIZE_DEFAULTS.items()}
     too_low: SizeLimits = {}

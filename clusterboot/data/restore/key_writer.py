@@ -28,8 +28,9 @@ from clusterboot.wire.replies import Rejected, explain_reply
 
 _NOT_OK = Rejected("its reply is not OK", command="RESTORE")
 _PROGRESS_SECONDS = 0.1
-# A dump above this size is sent as it is, instead of being copied into its command.
-_BIG_DUMP_BYTES = 2**20
+# A dump up to this size is joined with the rest of its command. A larger dump is sent as a separate piece,
+# which saves copying it.
+_MAX_JOINED_DUMP_BYTES = 2**20
 # Allows for errors in reading a clock.
 _CLOCK_MARGIN_MS = 1000
 _LAST_EXPIRY = 2**63 - 1
@@ -40,29 +41,31 @@ _EMPTY_WORD = b"$0\r\n\r\n"
 def _restore_commands(values: Values, *options: bytes, foreign: bool = False) -> Sequence[bytes | Pieces]:
     """Return a RESP-encoded RESTORE command for each value. `foreign` values go from Redis to Valkey.
 
-    This runs for every key, so each part of the commands is built as one column, and `zip` does the looping.
+    This runs for every key, so it avoids Python loops where it can. Each part of a command, such as the key
+    or the TTL, is built for all commands at once as a column. `zip` then turns the columns into commands.
     """
     # All commands have the same bytes before and after their key, TTL and dump.
     template = encode_command(b"RESTORE", b"", b"", b"", b"ABSTTL", *options)
     start, end = template.split(_EMPTY_WORD * 3)
-    # A TTL also has the line end of the key before it. A key that never expires has -1, and is sent with 0.
+    # Each entry of `ttls` starts with the line end that closes the key before it. A key that never expires
+    # has the expiry -1, which RESTORE takes as 0.
     no_ttl = b"\r\n$1\r\n0\r\n"
     ttls = [no_ttl if at == -1 else b"\r\n$%d\r\n%d\r\n" % (len(str(at)), at) for at in values.expiry]
     keys = values.keys
     dumps = values.dumps
     bodies: Iterable[bytes | memoryview] = dumps
     ends: Iterable[bytes] = repeat(b"\r\n" + end)
-    if foreign:  # each dump gets another footer
+    if foreign:  # replace each dump's footer with one that Valkey accepts
         bodies = (memoryview(dump)[:-FOOTER_BYTES] for dump in dumps)
         footers = map(common_footer, dumps)
         ends = map(add, footers, ends)  # each footer, followed by the usual end
     rows = zip(repeat(start), bulk_headers(keys), keys, ttls, bulk_headers(dumps), bodies, ends, strict=False)
-    if max(map(len, dumps), default=0) <= _BIG_DUMP_BYTES:
+    if max(map(len, dumps), default=0) <= _MAX_JOINED_DUMP_BYTES:
         return list(map(b"".join, rows))
     commands: list[bytes | Pieces] = []
     for pieces in rows:
         *_, body, _end = pieces
-        commands.append(pieces if len(body) > _BIG_DUMP_BYTES else b"".join(pieces))
+        commands.append(pieces if len(body) > _MAX_JOINED_DUMP_BYTES else b"".join(pieces))
     return commands
 
 
@@ -73,8 +76,9 @@ class KeyWriter:
     overwritten. Skipped keys are counted as `expired`, as `outdated` (in a file whose shard did not own the
     slot), or as `kept` (the target keeps its existing value). `receivers` are the nodes written to.
 
-    For the final count, `views` shows the target before the first write, `short_lived` counts the keys that
-    may have expired on arrival, and `samples` has some keys without a TTL, by database and slot.
+    Three attributes serve the final check for lost keys. `views` shows the target before the first write.
+    `short_lived` counts the keys that may have expired on arrival. `samples` has some written keys that have
+    no TTL, by database and slot.
     """
 
     def __init__(
@@ -85,13 +89,13 @@ class KeyWriter:
         inventory: Inventory,
         big_keys: dict[bytes, int] | None = None,
     ) -> None:
-        """Take the target's `views`. If `big_keys` is given, it gets the size of each big dump."""
+        """Take the target's `views`. If `big_keys` is given, each big dump's size is recorded in it."""
         self._session = session
         self.views = views
         self._routers = Routers(session, views)
         keeps = policy != "replace"
         self._guard = MemoryGuard(session.fleet, views, inventory.encodings, keeps=keeps)
-        self._clocks: dict[str, Clocks] = {}
+        self._clocks_by_origin: dict[str, Clocks] = {}
         self.samples: defaultdict[int, dict[int, bytes]] = defaultdict(dict)
         self.short_lived = 0
         self._big_keys = big_keys
@@ -123,7 +127,7 @@ class KeyWriter:
     def report(self, expected: int = 0) -> None:
         """Report progress against the `expected` number of keys, or as complete if none is given."""
         self._reported_at = now()
-        done = self.keys + self.kept  # a live source may have more keys by now
+        done = self.keys + self.kept  # this may exceed `expected`, because a live source can gain keys
         seconds = now() - self._start
         progress = CopyProgress(keys=done, total_keys=max(done, expected), size=self.size, seconds=seconds)
         self._session.report(progress)
@@ -145,7 +149,10 @@ class KeyWriter:
     async def _write_values(
         self, reader: KeyReader, target: Router, values: Values, send: Callable[[Values], Awaitable[None]]
     ) -> tuple[Values, Clocks | None]:
-        """Check values and send them. Return them as they were sent, and the clocks if any has a TTL."""
+        """Check the values, and pass them to `send`.
+
+        Return the values as they were sent, and the clocks. The clocks are None if no value has a TTL.
+        """
         await self._inventory.checks.check_values(reader, values)
         self._record_big_keys(values)
         clocks = None
@@ -178,7 +185,8 @@ class KeyWriter:
         keys_without_ttl = {slot: key for slot, key, at in first_values if at == -1}
         self.samples[target.database] |= keys_without_ttl
         if clocks:  # some keys have a TTL
-            # A node replies OK to a key that expired on its way, and may not count it as expired.
+            # Count the keys that may have expired on their way. A node replies OK to such a key, but does not
+            # store it, and may not include it in its count of expired keys.
             soon = clocks.latest.now() + _CLOCK_MARGIN_MS
             self.short_lived += len([at for at in values.expiry if -1 < at < soon])
         if now() - self._reported_at >= _PROGRESS_SECONDS:
@@ -187,9 +195,9 @@ class KeyWriter:
     async def clocks_for(self, origin: Origin) -> Clocks:
         """Return how the target's clocks differ from that of a source's server."""
         name = origin.view.name
-        if name not in self._clocks:
-            self._clocks[name] = await compare_clocks(self._session.fleet, self.views, origin)
-        return self._clocks[name]
+        if name not in self._clocks_by_origin:
+            self._clocks_by_origin[name] = await compare_clocks(self._session.fleet, self.views, origin)
+        return self._clocks_by_origin[name]
 
     async def _send(self, origin: Origin, target: Router, values: Values) -> None:
         # Try without REPLACE first, in order to count the keys that already exist.
@@ -214,7 +222,7 @@ class KeyWriter:
         written = values.only([reply == b"OK" for reply in replies])
         self.size += sum(map(len, written.dumps))
         exists = [isinstance(reply, Rejected) and reply.startswith("BUSYKEY") for reply in replies]
-        problems = {}  # the first of each node
+        problems = {}  # by node; only a node's first problem is kept
         for key, slot, reply, key_exists in zip(values.keys, values.slots, replies, exists, strict=True):
             if key_exists or reply == b"OK":
                 continue
@@ -234,12 +242,14 @@ def _with_target_times(origin: Origin, target: Router, values: Values, clocks: C
     if origin.live:
         shifted = [at if at == -1 else min(at + skew, _LAST_EXPIRY) for at, skew in pairs]
         return values._replace(expiry=shifted)
-    # This machine's clock may be the wrong one, so shifting a file's times could bring back expired keys.
+    # Do not shift a file's expiry times. This machine's clock may be the wrong one, so a shift could bring
+    # back expired keys. Only leave out the keys that have already expired by the target's clock.
     local_time = 1000 * time.time()
     return values.only([at == -1 or at > local_time + skew for at, skew in pairs])
 
 
 def _rejected_key_problem(key: bytes, reply: Rejected, node: str) -> Problem:
-    if explain_reply(reply, node).cause is Cause.REFUSED:  # other errors have nothing to do with the key
+    # Name the key only for a plain refusal. The other errors have nothing to do with the key.
+    if explain_reply(reply, node).cause is Cause.REFUSED:
         reply = Rejected(reply, user=reply.user, command=f"RESTORE of the key {quoted_key(key)}")
     return explain_reply(reply, node)

@@ -13,14 +13,16 @@ from clusterboot.errors import Problem, Refused, raise_problems, refusal, warnin
 from clusterboot.wire.permissions import missing_permissions
 from clusterboot.wire.replies import MAX_SHOWN_LENGTH, Command, Rejected, raise_errors
 
-# A trial load ends with a call to this function. An error that names it shows that the library itself ran.
+# A trial load ends with a call to this function, which does not exist. If the node's error names this
+# function, the library's own code has run without an error.
 _UNDEFINED_FUNCTION = "clusterboot_end_of_library"
 
 
 def conflicting_library(name: str, library: Library, present: Libraries) -> str | None:
     """Return the name of the library in `present` that conflicts with `library`, or None.
 
-    That is either another library that shares a function name, or a library `name` with different code.
+    There are two kinds of conflict. Another library may have a function of the same name, or the library
+    called `name` may have different code.
     """
     if taken := taken_functions(name, library, present):
         other_libraries = list(taken.values())
@@ -39,25 +41,25 @@ async def plan_libraries(
     needed = [(view.name, ("FUNCTION", verb)) for view in views.primaries for verb in ("LIST", "LOAD")]
     raise_problems(await missing_permissions(session.fleet, needed))
     commands: dict[str, list[Command]] = {}
-    # The nodes, by the incoming library and the one in its way.
-    blocked: dict[tuple[str, str], list[str]] = {}
+    # A conflict is a pair of library names: the incoming library, and the library that is in its way.
+    nodes_by_conflict: dict[tuple[str, str], list[str]] = {}
     for view in views.primaries:
         present = await read_libraries(session.fleet, view)
         for name, library in incoming.items():
             other = conflicting_library(name, library, present)
             is_replaceable = other == name and policy == "replace"
             if other and not is_replaceable:
-                blocked.setdefault((name, other), []).append(view.name)
+                nodes_by_conflict.setdefault((name, other), []).append(view.name)
             elif present.get(name) != library:
                 await _try_loading(session, view, name, library)
                 commands.setdefault(view.name, []).append(("FUNCTION", "LOAD", "REPLACE", library.script))
     if policy != "keep":
         refusals = []
-        for (name, other), nodes in blocked.items():
+        for (name, other), nodes in nodes_by_conflict.items():
             refusals.append(_conflict_refusal(name, other, nodes))
         raise_problems(refusals)
     # Under the "keep" policy, a conflict is only a warning.
-    for (name, other), nodes in blocked.items():
+    for (name, other), nodes in nodes_by_conflict.items():
         message = f"the source's library {name} is not restored, because {nodes[0]} keeps its own library "
         message += f"{other}."
         hint = "check that its functions work with the restored keys"
@@ -66,7 +68,7 @@ async def plan_libraries(
 
 
 async def _try_loading(session: Session, view: View, name: str, library: Library) -> None:
-    """Raise Refused if a primary cannot load a Lua library, without loading it.
+    """Raise Refused if a primary cannot load a Lua library. The test leaves no library on the primary.
 
     The library runs under another name and then fails on purpose, so the node discards it.
     """

@@ -44,9 +44,10 @@ _GAP_HINT = (
 
 
 async def confirm_keys(session: Session, writer: KeyWriter, flushes: dict[str, int]) -> Views:
-    """Raise NodeFailed if the cluster has lost keys, and warn if it may have. `flushes` is from the start.
+    """Raise NodeFailed if the cluster has lost keys, and warn if it may have lost some.
 
-    Returns the nodes that have restored keys: primaries, and the replicas that have caught up.
+    `flushes` is how often each primary had been flushed before the restore. Returns the nodes that hold
+    restored keys: the primaries, and those of their replicas that have caught up.
     """
     session.activity = "counting the keys"
     before = writer.views
@@ -62,7 +63,8 @@ async def confirm_keys(session: Session, writer: KeyWriter, flushes: dict[str, i
     flushes_now = await count_flushes(session.fleet, after.primaries)
     flushed = [name for name in holders if name in flushes and flushes_now[name] > flushes[name]]
     if flushed:
-        # Without a gap, the flush may have come before the first key, or hit another database.
+        # A flush is an error only if keys are missing. If none are, the flush may have come before the first
+        # key was written, or may have hit another database, so it is only a warning.
         if missing > 0:
             raise_problems([flush_problem(flushed)])
         flush_warning = flush_problem(flushed)._replace(exit=Exit.DONE)
@@ -81,7 +83,8 @@ async def _warn_of_gaps(
     session: Session, writer: KeyWriter, after: Views, missing: int, moved: Slots
 ) -> None:
     """Warn if the count of `missing` keys is too high, or if the `moved` slots have lost their keys."""
-    # Nodes are not counted at the same instant, so keys that move between them make the total inexact.
+    # If slots have moved, only a wide gap gets the warning. The nodes are not counted at the same instant, so
+    # keys that move between nodes make the total inexact.
     has_gap = is_wide_gap(missing, writer.keys) if moved else missing > 0
     if has_gap:
         message = f"the target's key count is {missing:,} lower than it should be after the restore."
@@ -94,7 +97,7 @@ async def _warn_of_gaps(
 
 
 def _shard_slots(view: View, before: Views) -> Slots:
-    """Return the slots that a node, or its primary at the time, had before the restore."""
+    """Return the slots that a node's shard had before the restore. The node may have been a replica then."""
     owner_id = view.id
     if view.name in before:
         owner_id = before[view.name].me.primary_id or view.id
@@ -114,7 +117,10 @@ def _failed_over_or_restarted(before: View, after: View) -> bool:
 
 
 def _missing_keys(writer: KeyWriter, after: Views) -> int:
-    """Return how many fewer keys the cluster has than it had and received, apart from expired ones."""
+    """Return by how many keys the cluster falls short of the expected count.
+
+    It should have the keys from before the restore, plus the added keys, minus the keys that have expired.
+    """
     before = writer.views
     had = sum(view.key_count for view in slot_owners(before))
     has = sum(view.key_count for view in slot_owners(after))
@@ -127,7 +133,10 @@ def _missing_keys(writer: KeyWriter, after: Views) -> int:
 
 
 async def _left_keys_behind(session: Session, writer: KeyWriter, views: Views, moved: Slots) -> bool:
-    """Return whether slots changed owner without their keys, which the old owner may still be counting."""
+    """Return whether the `moved` slots changed owner without their keys.
+
+    The total key count may not show this loss, because the old owner may still count these keys.
+    """
     missing = 0
     checked = 0
     for database, samples in writer.samples.items():
@@ -140,7 +149,7 @@ async def _left_keys_behind(session: Session, writer: KeyWriter, views: Views, m
 
 
 async def confirm_replicas(session: Session, before: Views, after: Views) -> list[str]:
-    """Wait for the replicas, and warn about those that lack keys. Returns those that are still behind."""
+    """Wait for the replicas, and warn about any that lack keys. Returns the replicas that are behind."""
     session.activity = "waiting for the replicas"
 
     async def catches_up(owner: View, replica: View) -> bool:
@@ -171,7 +180,10 @@ async def confirm_replicas(session: Session, before: Views, after: Views) -> lis
 
 
 async def with_evictions(fleet: Asker, before: Views, problems: Iterable[Problem]) -> tuple[Problem, ...]:
-    """Return the problems of a failed run, and its evictions, which the next run could not notice."""
+    """Return the `problems` of a failed run, plus a problem for each primary that evicted keys during it.
+
+    This run has to report the evictions, because the next run could not notice them.
+    """
     evictions: dict[str, Problem] = {}  # by node
 
     async def record_evictions(view: View) -> None:
@@ -184,7 +196,7 @@ async def with_evictions(fleet: Asker, before: Views, problems: Iterable[Problem
     updated = []
     for problem in problems:
         if problem.kind is Kind.MEMORY_FULL and problem.node in evictions:
-            updated.append(evictions.pop(problem.node))  # it says the same, with the number of keys
+            updated.append(evictions.pop(problem.node))  # the same problem, with the number of evicted keys
         else:
             updated.append(problem)
     return (*updated, *evictions.values())

@@ -1,7 +1,8 @@
 """Paces writes so that no primary exceeds its maxmemory, however much the keys grow on arrival.
 
 A primary that evicts keys replies OK to every write, so only INFO shows how full it is. A dump does not say
-how much memory its value will need. So the worst case has to fit, and batches shrink as a primary fills up.
+how much memory its value will need. So keys are sent together only if they fit even in the worst case, and
+batches shrink as a primary fills up.
 """
 
 from __future__ import annotations
@@ -21,11 +22,12 @@ from clusterboot.data.sources.batches import Values
 from clusterboot.errors import Kind, NodeFailed, Problem, node_problem
 from clusterboot.wire.ask import FAST_POLL_SECONDS, Asker, ask_all, ask_or_raise
 
-# The size of a RESTORE command without its value, and of a key's entry in the tables.
+# Extra bytes per key. They cover the RESTORE command around the value, or the key's entry in the tables.
 _OVERHEAD_BYTES = 150
 # The most bytes that one command adds to the replication backlog.
 _MAX_BACKLOG_BYTES = 2**20
-# All batches in flight fit if each needs at most this share of the free memory.
+# A batch fits easily if it needs at most this share of the free memory, because then all batches in flight
+# fit together.
 _EASY_SHARE = 1 / 8
 
 
@@ -33,7 +35,7 @@ class MemoryGuard:
     """Tracks the memory that the batches in flight may need on each primary that has a maxmemory."""
 
     def __init__(self, fleet: Asker, views: Views, encodings: Mapping[str, int], *, keeps: bool) -> None:
-        """Take the target's `encodings`, and whether it `keeps` the keys that it already has."""
+        """Take the target's `encodings`. `keeps` means that the target's existing keys are not replaced."""
         self._compresses_lists = bool(encodings.get("list-compress-depth"))
         self._keeps_existing_keys = keeps
         self.kept = 0  # keys that were not sent, because the target has them
@@ -59,7 +61,8 @@ class MemoryGuard:
         if not self._exclusive_turn.locked():
             self._in_flight_bytes += needed
             try:
-                # INFO may not yet count a batch that ends during the query.
+                # Copy the totals before asking for INFO. A batch that ends during the query is subtracted
+                # from the totals, but the reply may not include its memory yet.
                 in_flight = self._in_flight_bytes.copy()
                 free = await self._free_memory(needed)
                 if all(in_flight[name] <= free[name] for name in needed):
@@ -88,7 +91,10 @@ class MemoryGuard:
             values = values.between(count, len(values.keys))
 
     def _rough_bound(self, target: Router, values: Values) -> Counter[str]:
-        """Return a bound that is much cheaper than `_worst_case`. It is empty unless it easily fits."""
+        """Return an upper bound for `_worst_case` that is much cheaper to compute.
+
+        The result is empty if that bound does not fit easily.
+        """
         key_bytes = sum(map(len, values.keys)) + len(values.keys) * _OVERHEAD_BYTES
         dump_bytes = sum(map(len, values.dumps))
         command_bytes = key_bytes + dump_bytes
@@ -113,9 +119,10 @@ class MemoryGuard:
         return Counter({name: sizes[name] for name in self._limited_nodes if sizes[name]})
 
     async def _count_fitting(self, target: Router, values: Values, free: dict[str, float]) -> int:
-        """Return how many of the first values can be sent together, or 0 to keep the first key as it is.
+        """Return how many values, from the first one on, can be sent together.
 
-        Raises NodeFailed if the first value is needed and does not fit.
+        If the first value may not fit, and the target keeps its own key of that name anyway, return 0.
+        Raises NodeFailed if the first value has to be written and does not fit.
         """
         count = len(values.keys)
         while count:
@@ -123,7 +130,7 @@ class MemoryGuard:
             if all(size <= free[name] for name, size in needed.items()):
                 return count
             count //= 2
-        # Even one key may not fit, so take a closer look at it.
+        # In the worst case, not even the first key fits. So estimate that key's memory more exactly.
         first = values.between(0, 1)
         name = target.owners[first.slots[0]]
         dump = first.dumps[0]

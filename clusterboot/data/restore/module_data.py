@@ -1,4 +1,4 @@
-"""Which module a key needs, and what modules store outside their keys, where DUMP does not reach it."""
+"""Finds which module a key needs, and warns about module data that DUMP does not copy."""
 
 from __future__ import annotations
 
@@ -18,7 +18,8 @@ from clusterboot.wire.replies import Rejected, Reply, as_list, as_strings
 
 TIME_SERIES = "TSDB-TYPE"
 VECTOR_SET = "vectorset"
-# Servers do not say which module a type belongs to, so any other type is taken to need all modules.
+# Servers do not say which module a type belongs to. A type that is not listed here is assumed to need all of
+# the source's modules.
 _MODULE_BY_TYPE = {
     TIME_SERIES: "timeseries",
     "ReJSON-RL": "ReJSON",
@@ -32,8 +33,9 @@ _SERIES_PER_REQUEST = 200
 
 
 def modules_needed(kind: str, source: View, target: View) -> str:
-    """Return a phrase such as "module bf" for what a target lacks to read keys of a type, or ""."""
-    if kind == VECTOR_SET:  # built into Redis 8.0, which has the same RDB format as 7.4
+    """Return what `target` lacks to read keys of type `kind`, such as "module bf", or "" if nothing."""
+    # Vector sets are built into Redis 8.0. The RDB format does not reveal them, because 7.4 has the same one.
+    if kind == VECTOR_SET:
         info_entry = f"name={kind},"
         is_on_source = info_entry in source.info.get("module", "")
         is_on_target = info_entry in target.info.get("module", "")
@@ -91,7 +93,7 @@ def _may_have_rules(info: Reply) -> bool:
 
 
 async def search_index_warnings(fleet: Asker, target: View, origin: Origin) -> list[Problem]:
-    """Return a warning if a source has search indexes that the target is not known to have."""
+    """Return a warning if a source has search indexes, unless the target is known to have them all."""
     if "search" not in origin.view.modules:
         return []
     with origin.rewording_errors():

@@ -57,8 +57,8 @@ def _generic_command_with(*words: str) -> str:
 class RestoreRequest(NamedTuple):
     """What to restore.
 
-    `binaries` are the servers that may load the RDB files. `before_write` is called before the first write.
-    `command_with` returns the user's command line with more words, for hints.
+    `binaries` are the server programs that may be started to load the RDB files. `before_write` is called
+    before the first write. `command_with` returns the user's command line with words added, for hints.
     """
 
     live_sources: Sequence[LiveSession] = ()
@@ -72,7 +72,10 @@ class RestoreRequest(NamedTuple):
 
 
 class Checked(NamedTuple):
-    """What the checks have found: the target's `views`, and the FUNCTION LOAD commands for each primary."""
+    """What the checks have found.
+
+    `views` shows the target. `functions` has the FUNCTION LOAD commands for each primary.
+    """
 
     views: Views
     sources: Sequence[Source]
@@ -81,7 +84,7 @@ class Checked(NamedTuple):
 
 
 async def restore(session: Session, request: RestoreRequest) -> RestoreResult:
-    """Restore all sources, and return what was restored. An error carries its `partial_result`."""
+    """Restore all sources, and return what was restored. If this raises, the error has a `partial_result`."""
     job = Restore(session, request)
 
     def add_outcome(error: ClusterbootError) -> None:
@@ -98,11 +101,11 @@ async def restore(session: Session, request: RestoreRequest) -> RestoreResult:
 
 
 async def save_target(session: Session, views: Views, detail: str = "") -> None:
-    """Return once these nodes have their keys on disk. `views` must have each replica's primary.
+    """Return once these nodes have their keys on disk. `views` must include each replica's primary.
 
     `detail` is shown in place of the number of nodes. Raises NodeFailed.
     """
-    session.deadline.note_progress()  # a wait for replicas may have used up the time
+    session.deadline.note_progress()  # restart the deadline, which a wait for replicas may have used up
     saver = Saver(session.fleet, session.report, session.warn)
     disks = await saver.read_disks(views.values())
     if not disks:
@@ -120,7 +123,7 @@ async def save_target(session: Session, views: Views, detail: str = "") -> None:
 
 
 class Restore:
-    """One restore. `migrate` runs its two steps, `check` and `copy`, with work of its own in between."""
+    """One restore, in two steps: `check` and `copy`. A migration does work of its own between the two."""
 
     def __init__(self, session: Session, request: RestoreRequest) -> None:
         self._session = session
@@ -167,7 +170,8 @@ class Restore:
         session = self._session
         session.begin_phase("look", count_of(len(session.topology.nodes), "node"), "checking the nodes")
         views = await look_at_shards(session)
-        # Look at live sources first, so that no hint offers --existing if the arguments are wrong.
+        # Check the live sources before the target. If the arguments are wrong, the user should learn that,
+        # instead of getting a hint to add --existing.
         sources, origins = await self._live_sources(views)
         await self._check_target(views, origins)
         encodings = await read_encodings(session.fleet, slot_owners(views))
@@ -200,7 +204,8 @@ class Restore:
             await ask_or_raise(session.fleet, name, *commands)
             if commands:
                 writer.receivers.add(name)
-        for source in reversed(checked.sources):  # the file that was checked last is still loaded
+        # Go backward, because the file that was checked last is still loaded.
+        for source in reversed(checked.sources):
             session.activity = f"restoring {source.name}"
             await writer.copy(source)
         writer.report()
@@ -212,7 +217,7 @@ class Restore:
         request = self._request
         await refuse_moving_slots(session.fleet, views)
         problems: list[Problem | None] = []
-        # One file stands for all files of its format. Going backward leaves the first one.
+        # Check only the first file of each format. Going backward lets the first file overwrite the others.
         file_by_format = {file.format: file for file in reversed(request.files)}
         for file in file_by_format.values():
             problems.append(await formats.file_format_refusal(session.fleet, file, views))
@@ -222,7 +227,7 @@ class Restore:
             problems += target_checks.existing_keys_refusals(views, sole_source_servers, session.selection)
         problems += target_checks.unwritable_problems(views)
         receivers = target_checks.receivers(views)
-        # A primary that rejects writes already has its problem.
+        # Skip the primaries that reject writes, because `unwritable_problems` has just reported them.
         to_check = [view for view in receivers if view.writable or view.me.is_replica]
         problems += await failed_save_refusals(session.fleet, to_check)
         restores = [(view.name, ("RESTORE",)) for view in slot_owners(views)]
@@ -232,7 +237,7 @@ class Restore:
     async def _live_sources(self, views: Views) -> tuple[list[Source], list[Origin]]:
         sources: list[Source] = []
         all_origins: list[Origin] = []
-        # The servers seen so far, by what they belong to. No source may repeat any of them.
+        # The servers seen so far, by the name of their source or "the target". No server may appear twice.
         servers = {"the target": list(views.values())}
         for live in self._request.live_sources:
             self._session.begin_phase("check", live.name, f"checking {live.name}")
@@ -283,7 +288,7 @@ class Restore:
         )
         checks = KeyChecks(session, views, limits)
         inventory = Inventory(session, views, options, checks, encodings)
-        # The files of one backup never share slots.
+        # The files of one backup never share slots, so keys can overlap only if there are other sources.
         backup_files = [file for file in request.files if file.shard is not None]
         has_other_sources = len(sources) > len(backup_files)
         may_overlap = len(sources) > 1 and has_other_sources

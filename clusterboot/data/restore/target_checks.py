@@ -37,7 +37,11 @@ def receivers(views: Views) -> list[View]:
 def existing_keys_refusals(
     views: Views, source: Sequence[Origin], selection: Selection = ALL_KEYS
 ) -> Iterator[Problem]:
-    """Yield a refusal if the cluster has keys. `source` has the servers of the only source, if it is live."""
+    """Yield a refusal if the cluster has keys.
+
+    `source` only affects the hint. If the restore's only source is live, pass that source's servers.
+    Otherwise, pass none.
+    """
     nonempty = [view for view in slot_owners(views) if view.key_count]
     if not nonempty:
         return
@@ -54,7 +58,7 @@ def existing_keys_refusals(
         return
     source_name = source[0].source
     ends_with_port = re.search(r":\d+$", source_name)
-    if ends_with_port:  # an address cannot be the target
+    if ends_with_port:  # the target is never given as an address, so the arguments cannot be swapped
         yield problem.with_hint("the source has no keys, so check that its address is the right one")
     else:
         hint = "the source has no keys, so the arguments may be swapped. Try the other direction:"
@@ -73,7 +77,7 @@ def unwritable_problems(views: Views) -> Iterator[Problem]:
 
 
 def same_server_refusal(origin: Origin, others: Mapping[str, Iterable[View]]) -> Problem | None:
-    """Return a refusal if a live server belongs to one of the `others`, or replicates it.
+    """Return a refusal if a live server is one of the `others`, or is a replica of one.
 
     Copying a cluster onto itself would overwrite new values with those read a moment earlier.
     """
@@ -114,7 +118,10 @@ async def missing_databases(
 def database_refusal(
     source: str, keys: Mapping[int, int], node: str, needed: int, command_with: CommandWith
 ) -> Problem:
-    """Return the refusal for `keys`, counted by database, in databases that a node does not have."""
+    """Return the refusal for a source with keys in databases that `node` does not have.
+
+    `keys` has the number of keys by database. `needed` is the number of databases that the cluster needs.
+    """
     key_count = sum(keys.values())
     message = f"{source} has {count_of(key_count, 'key')} in {describe_databases(list(keys))}, "
     message += f"which {node} does not have."
