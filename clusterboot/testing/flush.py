@@ -22,7 +22,7 @@ async def flush(fleet: Asker, names: Iterable[str]) -> None:
         nodes, replication = await ask_or_raise(fleet, name, CLUSTER_NODES, INFO_REPLICATION)
         own = next(peer for peer in parse_nodes(as_text(nodes), fleet.peer_cache) if peer.myself)
         if not own.is_replica:
-            # WAIT covers only the writes of its own connection.
+            # Send WAIT together with FLUSHALL, because WAIT covers only the writes of its own connection.
             replica_count = parse_fields(replication).get("connected_slaves", "0")
             wait = ("WAIT", replica_count, _WAIT_MILLISECONDS)
             await ask_or_raise(fleet, name, ("FLUSHALL",), wait, timeout=_FLUSH_SECONDS)

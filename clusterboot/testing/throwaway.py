@@ -1,4 +1,4 @@
-"""A throwaway cluster: servers on free ports, under a guardian that stops them when this process exits.
+"""A throwaway cluster: servers on free ports. A guardian process stops them when this process exits.
 
     with ThrowawayCluster(topology, binary, settings) as cluster:  # the servers are starting
         cluster.wait(timeout=60)                                   # they answer
@@ -50,15 +50,15 @@ if TYPE_CHECKING:
     from clusterboot.wire.traffic import OnExchange
 
 HOST = "127.0.0.1"
-# Client ports. Each bus port is the client port + 10000. Both stay clear of other services, which use ports
-# below 10000, and of outgoing connections, which use ports from 32768 up.
+# The client ports to choose from. Each bus port is the client port + 10000. Both kinds of port avoid the
+# ports below 10000, which other services use, and the ports from 32768 up, which outgoing connections use.
 PORTS = range(10000, 22001)
 # The client ports whose bus port is a valid port too.
 _USABLE_PORTS = range(1, 65536 - BUS_OFFSET)
 # These settings are not allowed, because clusterboot and the replicas could no longer log in.
 _AUTH_SETTINGS = (*LOGIN_SETTINGS, "masteruser", "aclfile")
 _ANNOUNCE_SETTINGS = ("cluster-announce-ip", "cluster-announce-hostname")
-# Retries per server, because a port can be taken between our check and the server's bind.
+# The number of retries per server. Another process can take a port between our check and the server's bind.
 _MAX_RETRIES = 5
 
 
@@ -81,19 +81,20 @@ def topology_on_ports(topology: Topology, ports: Sequence[int]) -> Topology:
     from clusterboot.core.plan.placement import place_nodes
 
     pairs = list(zip(topology.nodes, ports, strict=True))
-    new_names = {}  # by old name
+    new_name_by_old_name = {}
     for node, port in pairs:
-        new_names[node.name] = f"{HOST}:{port}" if node.name == node.address else node.name
+        new_name_by_old_name[node.name] = f"{HOST}:{port}" if node.name == node.address else node.name
     places = place_nodes(topology).places if topology.slots != "none" else {}
     nodes = []
     for node, port in pairs:
-        moved = Node(name=new_names[node.name], host=HOST, port=port, zone=node.zone, weight=node.weight)
+        new_name = new_name_by_old_name[node.name]
+        moved = Node(name=new_name, host=HOST, port=port, zone=node.zone, weight=node.weight)
         if place := places.get(node.name):
             slots = place.slots if place.role == "primary" else None
-            primary = new_names.get(place.primary) if place.primary else None
+            primary = new_name_by_old_name.get(place.primary) if place.primary else None
             moved = moved._replace(role=place.role, replica_of=primary, slots=slots)
         nodes.append(moved)
-    hub = new_names.get(topology.hub) if topology.hub else None
+    hub = new_name_by_old_name.get(topology.hub) if topology.hub else None
     return topology._replace(nodes=tuple(nodes), hub=hub, tls=None, retire=(), warnings=())
 
 
@@ -159,7 +160,7 @@ def _user_name(user_setting: str) -> str:
     return name.strip("\"'")
 
 
-@dataclass(eq=False, repr=False)  # the settings may contain a passphrase
+@dataclass(eq=False, repr=False)  # no repr, because the settings may contain a passphrase
 class ThrowawayCluster:
     """A context manager that starts a throwaway cluster's servers, and removes everything on exit.
 
@@ -172,8 +173,8 @@ class ThrowawayCluster:
     _: KW_ONLY
     tls: bool = False
     auth: bool = False
-    first_port: int | None = None  # of consecutive ports; None means any free ports
-    runs_command: bool = False  # whether a user's command will run against it
+    first_port: int | None = None  # the nodes get consecutive ports from here; None means any free ports
+    runs_command: bool = False  # whether a user's command will run against the cluster
     result: UpResult | None = None
     password: str | None = None
     _servers: list[Server] = field(default_factory=list)
@@ -224,7 +225,7 @@ class ThrowawayCluster:
         rows = self.result.nodes if self.result is not None else ()
         primary_addresses = (row.address for row in rows if row.role == "primary")
         address = next(primary_addresses, self.addresses[0])
-        # With an empty username, redis-cli fails to log in.
+        # Name the default user, because redis-cli fails to log in with an empty username.
         login = f"default:{self.password}@" if self.password else ""
         scheme = "rediss" if self.tls else "redis"
         return f"{scheme}://{login}{address}"
@@ -255,13 +256,14 @@ class ThrowawayCluster:
     def wait(self, timeout: float) -> None:
         """Wait until every server answers. A server whose random port was taken restarts on another port.
 
-        Raises NodeFailed if a server dies, and OutOfTime `timeout` seconds after the servers were started.
+        Raises NodeFailed if a server dies. Raises OutOfTime once `timeout` seconds have passed since the
+        servers were started.
         """
         has_random_ports = self.first_port is None
         retries_left = _MAX_RETRIES * len(self._servers) if has_random_ports else 0
 
         def check(server: Server) -> Server | None:
-            """Return None once the server answers. Otherwise return it, or the server that replaces it."""
+            """Return None if the server answers. Otherwise return the server, or its replacement."""
             nonlocal retries_left
             self.guardian.poll()
             index = self._servers.index(server)
@@ -279,7 +281,11 @@ class ThrowawayCluster:
         wait_for_servers(self._servers, check, self._deadline)
 
     def _probe(self, index: int) -> bool:
-        """Return whether a server answers. Restart it if it exited for lack of `BUS_PROTECTED_MODE`."""
+        """Return whether a server answers.
+
+        If the server exited because it needs the setting `BUS_PROTECTED_MODE`, restart it with that setting.
+        If it exited for any other reason, raise an error.
+        """
         server = self._servers[index]
         if server.port not in self.guardian.server_exits:
             return is_answering(server)
@@ -365,7 +371,8 @@ class ThrowawayCluster:
         directory = self.guardian.directory / str(port)
         defaults = {}
         if "cluster-announce-ip" in self.binary.optional_settings:
-            # A node learns its address from its peers, so a single node would give clients an empty host.
+            # Announce the host. A node learns its address from its peers, so the only node of a cluster would
+            # otherwise give clients an empty host.
             defaults["cluster-announce-ip"] = HOST
         if self.tls:
             defaults.update(self._certificates.settings)

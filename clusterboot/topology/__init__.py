@@ -25,7 +25,7 @@ from clusterboot.topology.model import Topology as Topology
 
 
 def load(text: str, file: str) -> Topology:
-    """Call `loader.load`. The import is deferred, so that code that needs only the types avoids yaml."""
+    """Call `loader.load`. It is imported late, so that importing only the types does not import yaml."""
     from clusterboot.topology.loader import load
 
     return load(text, file)

@@ -48,7 +48,8 @@ _HOST_RANGE = re.compile(
     r"((?:[0-9]+\.){3})([0-9]+)"  # 10.0.0.1
     r"-(?:[0-9]+\.){0,3}([0-9]+)"  # -6, or -10.0.0.6
 )
-# Patterns that never occur in a valid host, with their messages ({} is the host). The first match wins.
+# Patterns that never occur in a valid host, and their messages. The first match wins. In a message, {} stands
+# for the host.
 _NOT_IN_A_HOST = {
     r"^\Z": "the host is empty; it must be a hostname or an IP address",
     "/": "the host must be a hostname or an IP address without a scheme or path, not {}",
@@ -60,7 +61,7 @@ _NOT_IN_A_HOST = {
 class AddressError(ValueError):
     """An invalid address. The text of the exception is a message for the user."""
 
-    option_message: str | None = None  # see `Problem`
+    option_message: str | None = None  # the message for a user who gave options, not a file; see `Problem`
 
 
 class LoginInAddressError(AddressError):
@@ -75,8 +76,8 @@ class LoginInAddressError(AddressError):
 class AddressPattern:
     """A parsed short form: every host combined with every port, and each port paired with its bus port.
 
-    `host` has a {} placeholder for each entry in `host_ranges`. Each entry is a range of numbers and the
-    width to zero-pad them to, or 0 for no padding.
+    `host` has a {} placeholder for each entry in `host_ranges`. Each entry is a pair: a range of numbers, and
+    a width. The numbers are padded with zeros to that width. A width of 0 means no padding.
     """
 
     host: str
@@ -128,7 +129,7 @@ def parse(text: str) -> AddressPattern:
 def _split_bus_port(text: str) -> tuple[str, str]:
     """Split host:port@bus into the address and the bus port, which is empty if there is none."""
     if "@" not in text:
-        # A login may also end in a character that only looks like an @.
+        # Reject user:password@host even if its @ is a lookalike character: the fullwidth or small form.
         if re.search(":.*[＠﹫]", text):
             raise LoginInAddressError("a host cannot contain '@'")
         return text, ""
@@ -149,7 +150,8 @@ def _parse_host(host: str) -> tuple[str, tuple[tuple[range, int], ...]]:
         raise AddressError(f"{excerpt(host)} has an unmatched brace; a range looks like {{0..5}}")
     template = "{}".join(texts)
     host_ranges = tuple(_parse_range(piece) for piece in range_texts)
-    for end in (0, -1):  # an invalid host is usually at one end of a range
+    # Check only the first and the last host here, because an invalid host is usually at one end of a range.
+    for end in (0, -1):
         numbers = [str(host_range[end]).zfill(width) for host_range, width in host_ranges]
         check_host(template.format(*numbers))  # raises if it is invalid
     return template, host_ranges
@@ -171,8 +173,8 @@ def split_list(text: str) -> list[str]:
     """
     pieces = _without_hostnames(text).split(",")
     entries = [piece.strip() for piece in pieces if piece.strip()]
-    # A comma in a password (user:pass,word@host:port) splits it. Drop the first piece, because the error for
-    # that piece would print it.
+    # A comma in a password (user:pass,word@host:port) splits the entry. Keep only the piece with the @. The
+    # error for the first piece (user:pass) would print a part of the password.
     with_credentials = []
     for entry in entries:
         before_port = entry.rpartition(":")[0]  # an @ after the port only starts the bus port
@@ -192,8 +194,8 @@ def client_address(text: str) -> str:
 def _without_hostnames(text: str) -> str:
     """Replace each CLUSTER NODES address column in `text` with host:port@bus.
 
-    Servers print IPv6 addresses without brackets. That is unambiguous only in this column, where the number
-    before the '@' is always the port.
+    Servers print IPv6 addresses without brackets, so this function adds them. An IPv6 address without
+    brackets is unambiguous only in this column, because the number before the '@' is always the port.
     """
 
     def short_form(column: re.Match[str]) -> str:
@@ -273,7 +275,7 @@ def _port_count_message(ports: range, bus_ports: range) -> str:
 
 
 def _parse_range(piece: str) -> tuple[range, int]:
-    """Return the numbers of a range such as 00..11, and the width to pad them to, or 0 for no padding."""
+    """Return the numbers of a range such as 00..11, and their padded width. The width is 0 if not padded."""
     match = _NUMBER_RANGE.fullmatch(piece)
     if match is None:
         wanted = "a range of numbers such as {0..5} or {00..11}"
@@ -332,7 +334,7 @@ def _check_ipv4(host: str) -> str:
         raise AddressError(f"{excerpt(host)} is not a valid IPv4 address; it needs exactly four numbers")
     for octet in octets:
         if len(octet) > 1 and octet.startswith("0"):
-            # inet_aton reads such numbers as octal, other parsers as decimal.
+            # Reject such a number, because inet_aton reads it as octal and other parsers read it as decimal.
             reason = f"has a leading zero in {excerpt(octet)}, which different programs interpret differently"
             raise AddressError(f"{excerpt(host)} {reason}")
         if len(octet) > 3 or int(octet) > 255:

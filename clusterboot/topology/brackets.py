@@ -16,7 +16,7 @@ from clusterboot.topology.typos import Typo, typo_in_lines
 
 # A range, a list or an IPv6 address, with its brackets.
 _BRACKETED = r"[\[{][\w.:-]++(?:, ?[\w.-]++)*+[\]}]"
-# An unquoted value that has such a part, and other text too. On its own, the part would be valid YAML.
+# An unquoted value that has a `_BRACKETED` part and other text too. The part alone would be valid YAML.
 _VALUE = (
     r"(?<![^\s,\[])"  # the start of a value
     rf"(?=[\w.:@-]++{_BRACKETED}|{_BRACKETED}[\w.:-])"  # it begins like redis-{0..5} or [::1]:
@@ -27,7 +27,7 @@ _ONE_LINE_MAPPING = (
     r"\{ *(?!nodes|version)\w+: "  # {host:
     r"(?:[^{}]|\{[^{}]*\})*+\}"  # redis-{0..5}, port: 6379}
 )
-# A password may follow this.
+# A keyword that a password may follow.
 _AUTH_KEYWORD = (
     r"(?i)(?:auth|pass|passw\w*)['\"]?"  # the keyword, with any closing quote
     r"(?![^\s:=])"  # the word ends here
@@ -38,9 +38,10 @@ _AUTH_KEYWORD_OR_COMMENT = _AUTH_KEYWORD + r"|\s#"
 
 
 def bracket_typo(text: str, place: Span) -> Typo | None:
-    """Return the problem if the parser failed at such an address. The hint corrects the rest of the line too.
+    """Return the typo if the parser failed at `place` because of an address with brackets or braces.
 
-    Quotes alone would not help with a range in another tool's notation, so the hint has our notation.
+    The hint also corrects the later addresses on that line. It shows each range in our notation, because
+    quotes alone would not fix a range that is in another tool's notation.
     """
     if typo_in_lines(text, place.line):
         return None  # the brackets are not at fault, as in nodes:[h:1]
@@ -48,7 +49,7 @@ def bracket_typo(text: str, place: Span) -> Typo | None:
     *lines_above, line = lines_up_to_error
     is_about_nodes = re.match(r" *- |nodes:|retire:", line)
     if re.search(_AUTH_KEYWORD, _last_key_line(lines_above)) and not is_about_nodes:
-        return None  # this may be a password on the line below its key
+        return None  # this line may be a password whose key is on a line above
     # Ignore a comment, and anything that may be a password.
     safe_part, *_ignored = re.split(_AUTH_KEYWORD_OR_COMMENT, line[:MAX_LENGTH])
     # Skip the values that end before the error.
@@ -59,7 +60,8 @@ def bracket_typo(text: str, place: Span) -> Typo | None:
     if first.start() >= place.column:
         return None  # the parser failed before this value, not inside it
     replacement_hint = _replacement_hint(values)
-    # The last key before the value owns it, except for the keys of mappings that are already closed.
+    # Find the key that the value belongs to, which is the last key before the value. Ignore the keys inside
+    # any mapping that is closed before the value starts.
     before_first = re.sub(_ONE_LINE_MAPPING, "", safe_part[: first.start()])
     keys = re.findall(r"(\w+): ", before_first)
     if replacement_hint:
@@ -97,12 +99,16 @@ def _replacement_hint(values: list[re.Match[str]]) -> str | None:
             conditions.append(condition)
     if not changes:
         return None
-    assumptions = "".join(conditions)  # each is empty, or such as "if the port is 6379, "
+    assumptions = "".join(conditions)  # a condition is either empty or a phrase like "if the port is 6379, "
     return f"{assumptions}replace {join_words(changes)}"
 
 
 def _replacement(value: re.Match[str]) -> tuple[str, str] | None:
-    """Return "OLD with NEW" and its condition. For a range in `host` or `port`, OLD is the whole node."""
+    """Return the text "OLD with NEW" for a hint, and the condition that NEW assumes. Return None if unclear.
+
+    OLD is normally the value. If the value is a range under the key 'host' or 'port', OLD is the node's whole
+    mapping.
+    """
     line = value.string  # the text that was searched
     before = line[: value.start()].rstrip()
     old = value.group()
@@ -134,7 +140,7 @@ def _mapping_around(line: str, index: int) -> str:
 
 
 def _read_mapping(text: str) -> object:
-    """Return the values of a mapping as if its ranges had quotes, or an empty mapping if that fails."""
+    """Parse a mapping as if its ranges were in quotes. Return an empty mapping if that fails."""
     with_quotes = re.sub(_VALUE, r'"\g<0>"', text)  # \g<0> is the whole match
     with suppress(TopologyError):
         values, _span = read_yaml(with_quotes, Problems(file=""))

@@ -1,8 +1,10 @@
 """Decode a file and parse its YAML into plain values, recording the position of every key and value.
 
-This module reads the parser's events, because `yaml.compose` loses the position of aliases and crashes the
-interpreter on deep nesting (the C loader recurses without a limit). The depth and the number of values are
-limited. Each alias counts at its expanded size, which stops the "billion laughs" attack.
+This module reads the parser's events instead of calling `yaml.compose`. That function loses the position of
+aliases, and it crashes the interpreter on deep nesting, because the C loader recurses without a limit.
+
+This module limits the depth and the number of values. An alias counts as all the values that it expands to,
+which stops the "billion laughs" attack.
 """
 
 from __future__ import annotations
@@ -53,7 +55,7 @@ _YAML_KEYWORDS: dict[str, object] = {
     **dict.fromkeys((".nan", ".NaN", ".NAN"), float("nan")),
 }
 _Value = tuple[Any, Span]
-# The size of an anchor that is unknown or is still being read. A complete value has a size of at least 1.
+# The size given to an anchor if it is unknown or is still being read. A complete value has at least size 1.
 _NO_SIZE = 0
 
 
@@ -80,7 +82,7 @@ def decode(data: bytes, problems: Problems) -> str:
 
 
 def _starts_like_utf16(data: bytes) -> bool:
-    """In UTF-16, exactly one of the two bytes of an ASCII character is zero."""
+    """Return whether exactly one of the first two bytes is zero, as for an ASCII character in UTF-16."""
     first_is_zero = data[0:1] == b"\0"
     second_is_zero = data[1:2] == b"\0"
     return first_is_zero != second_is_zero
@@ -122,7 +124,8 @@ class _Parser:
         self._events: Any = yaml.parse(text, Loader=_LOADER)
         self._text = text
         self._problems = problems
-        # By anchor name: the value, its span, and its size, which is how many values it contains.
+        # For each anchor name: the value, its span, and its size. The size is the number of values that it
+        # consists of, including itself.
         self._anchors: dict[str, tuple[Any, Span, int]] = {}
         self._value_count = 0
 

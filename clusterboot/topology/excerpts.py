@@ -15,11 +15,15 @@ _MAX_QUOTED_LENGTH = 40
 
 @dataclass(slots=True)
 class Span:
-    """A position in the text, counted from 1 (columns in characters), and how the value there is written.
+    """A position in the file, and how the value at that position is written.
 
-    `text` is the raw scalar (None for lists and mappings), which may be `unquoted`. `source` is
-    the value as it appears in the file (only the opening bracket for a list or a mapping). `keys` has the
-    spans of a mapping's keys, and `items` has the spans of the values in a mapping or a list.
+    `line` and `column` count from 1, and columns are counted in characters.
+
+    `text` is a scalar's text before conversion, and is None for a list or a mapping. `unquoted` says whether
+    the scalar is written without quotes or a tag. `source` is the value as it appears in the file. For a list
+    or a mapping, `source` is only the opening bracket, if there is one.
+
+    `keys` has the spans of a mapping's keys. `items` has the spans of the values in a mapping or a list.
     """
 
     line: int
@@ -31,7 +35,7 @@ class Span:
     items: dict[str | int, Span] = field(default_factory=dict)
 
     def at(self, *path: str | int) -> Span:
-        """Return the span at `path` below this one, or its nearest ancestor if there is none."""
+        """Return the span at `path` below this span. If a step is missing, return the last span reached."""
         span = self
         for step in path:
             if step not in span.items:
@@ -47,7 +51,8 @@ def span_of_mark(mark: Any) -> Span:
 
 def span_of_index(text: str, index: int, start: Span | None = None) -> Span:
     """Return the position of `text[index]`. `text` begins at `start`, by default the start of the file."""
-    # YAML has the same line breaks as splitlines, except for control characters, which YAML rejects.
+    # splitlines finds the same lines as YAML. It also breaks at some control characters, but YAML rejects
+    # those characters.
     lines = f"{text[:index]}^".splitlines()  # the ^ stands for the character at `index`
     if start is None:
         start = Span(line=1, column=1)

@@ -28,19 +28,22 @@ from clusterboot.wire.ask import Asker, ask_all
 
 
 class Fault(NamedTuple):
-    """A `verb` of `FAULTS`, and the key or node that it applies to. `to` is the target of a move."""
+    """One fault. `verb` is a key of `FAULTS`, and `subject` is the Redis key or the node that it applies to.
+
+    `to` is the target node of a move.
+    """
 
     verb: str
     subject: str = ""
     to: str | None = None
 
 
-# Applies a fault, and returns the name of the node that it is about, if there is one.
+# A function that applies a fault. It returns the name of the node that the fault concerns, or None.
 _Apply = Callable[[LocalCluster, Fault, Deadline], Awaitable[str | None]]
 
 
 def _on_server(work: Callable[[LocalCluster, OwnServer], Awaitable[None]]) -> _Apply:
-    """Return a function that applies a fault by calling `work` with the server that the fault names."""
+    """Return an `_Apply` function that finds the server named in the fault and calls `work` with it."""
 
     async def apply(cluster: LocalCluster, fault: Fault, _: Deadline) -> str:
         server = cluster.find_server(fault.subject)
@@ -64,18 +67,21 @@ async def _heal(cluster: LocalCluster, _: Fault, deadline: Deadline) -> None:
             await fleet.ask(name, ("SCRIPT", "KILL"), ("FUNCTION", "KILL"))
     await ask_all(look.views, lambda name: fleet.ask(name, roles.UNPAUSE))
     for name in look.views:
-        # The test may have resumed it with a signal, so its RDB file no longer counts as having all keys.
+        # A running server's RDB file no longer counts as having all keys. A fault may have saved and paused
+        # the server, and the test may then have resumed it with a signal.
         servers[name].note_saved(None)
     views = look.views
     if paused or stopped or look.away:
         await outages.revive(cluster, paused=paused, stopped=stopped)
         views = await cluster.settle()
-    # A failover in the middle of a move leaves keys on a node that does not know of the move.
+    # Close open slots after any change too, even if no slot looks half moved. A failover in the middle of a
+    # move leaves keys on a node that does not know of the move.
     if half_moved_slots(views) or cluster.changed:
         await slots.close_open_slots(cluster, views)
         views = await cluster.settle()
     if not _is_ready(cluster.topology, views):
-        # The test has changed the cluster with commands of its own, or a fault was killed.
+        # Let `up` repair the rest. The test has changed the cluster with its own commands, or the process
+        # that applied an earlier fault was killed.
         cluster.changed = True
         cluster.waiting_for = "the cluster is not Ready"
         request = UpRequest(
@@ -119,8 +125,9 @@ async def apply_fault(
 ) -> FaultResult:
     """Apply a fault to the cluster of a topology `file`, once no other fault is being applied.
 
-    Raises Refused unless clusterboot has started all of its servers, or if the fault is not possible. Raises
-    UsageError for an unknown node, NodeFailed if a server cannot start, and OutOfTime at the deadline.
+    Raises Refused if the fault is not possible, or if the cluster has a server that clusterboot did not
+    start. Raises UsageError for an unknown node, NodeFailed if a server cannot start, and OutOfTime at the
+    deadline.
     """
     cluster = LocalCluster(topology, fleet, own_servers(file, topology, credentials))
 
@@ -132,7 +139,7 @@ async def apply_fault(
     with _explain_errors(cluster, fault, deadline), closing(FaultLock(cluster.servers)) as lock:
         async with deadline.enforced():
             await cluster.wait(lambda: try_lock(lock))
-            # The last fault may have restarted a server.
+            # Look up the servers again, because the fault that held the lock may have restarted a server.
             cluster.servers = own_servers(file, topology, credentials)
             name = await FAULTS[fault.verb](cluster, fault, deadline)
     return _result(cluster, fault, name, deadline)
@@ -140,12 +147,13 @@ async def apply_fault(
 
 @contextmanager
 def _explain_errors(cluster: LocalCluster, fault: Fault, deadline: Deadline) -> Iterator[None]:
-    """Turn a timeout or a failed file operation into an error. Each error gets the result so far."""
+    """Turn a timeout or an OSError into a ClusterbootError. Add the result so far to any ClusterbootError."""
     try:
         try:
             yield
         except (TimeoutError, Interrupted) as error:
-            # If settings could not be reverted, a timeout arrives as Interrupted, with that problem.
+            # A timeout arrives as Interrupted if settings could not be reverted afterward. The error then
+            # carries the problems of that revert. Before the deadline, Interrupted is not a timeout.
             if isinstance(error, Interrupted) and not deadline.expired:
                 raise
             limit = duration(deadline.seconds)

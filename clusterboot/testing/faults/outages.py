@@ -1,10 +1,11 @@
 """Kills, pauses, restarts and resumes servers, without losing a write that a server has acknowledged.
 
 Clients see a crash or a hang. But first the server stops taking writes, lets its replicas catch up, and saves
-its keys. So a test's outcome does not depend on timing, and a primary without a replica comes back complete.
+its keys. So a test's outcome does not depend on timing, and even a primary without a replica comes back with
+all its keys.
 
-A server that has died in another way may come back empty. It starts only after a replica has replaced it,
-because the replica would otherwise copy the empty primary.
+A server that has died without such a fault may come back empty. If it was a primary, a replica is promoted
+before the server starts. Otherwise the replica would sync from the empty primary and lose its keys.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ from clusterboot.testing.faults.roles import PAUSE_WRITES, UNPAUSE, take_over
 from clusterboot.wire.ask import ask_all, ask_or_raise, poll_while
 from clusterboot.wire.replies import Reply
 
-# Max seconds for a server to answer before it counts as stuck.
+# A server that does not answer within this many seconds counts as stuck.
 _ANSWER_SECONDS = 2.0
 _SAVE_SECONDS = 30.0
 
@@ -36,7 +37,7 @@ async def kill(cluster: LocalCluster, server: OwnServer) -> None:
     """Kill a server, and return once its port is closed."""
     if server.state == "stopped":
         return
-    await _stop(cluster, server, signal.SIGKILL)
+    await _save_and_signal(cluster, server, signal.SIGKILL)
     await _wait_for_exit(cluster, server)
 
 
@@ -54,7 +55,7 @@ async def pause(cluster: LocalCluster, server: OwnServer) -> None:
     """Suspend a server's process. Its connections stay open, and get no replies."""
     if server.state == "stopped":
         raise impossible(f"{server.name} is stopped, so it cannot be paused.", "restart it first")
-    await _stop(cluster, server, signal.SIGSTOP)
+    await _save_and_signal(cluster, server, signal.SIGSTOP)
 
     async def why_wait() -> str | None:
         return f"{server.name} is still running" if server.state == "running" else None
@@ -62,8 +63,8 @@ async def pause(cluster: LocalCluster, server: OwnServer) -> None:
     await cluster.wait(why_wait)
 
 
-async def _stop(cluster: LocalCluster, server: OwnServer, signum: int) -> None:
-    """Save a running server's keys, and send it the signal. Raises NodeFailed if a kill would lose them."""
+async def _save_and_signal(cluster: LocalCluster, server: OwnServer, signum: int) -> None:
+    """Save a server's keys if it is running, then signal it. Raises NodeFailed if a kill would lose keys."""
     try:
         if server.state == "running":
             server.note_saved(None)
@@ -92,12 +93,12 @@ def _unless_stuck() -> Iterator[None]:
 
 
 async def _save_keys(cluster: LocalCluster, server: OwnServer) -> Problem | None:
-    """Pause a server's writes and save its keys. Return a problem if they now exist only in its memory."""
+    """Pause a server's writes and save its keys. Return a problem if the keys still exist only in memory."""
     fleet = cluster.fleet
     name = server.name
     has_copy = False
     async with asyncio.timeout(_ANSWER_SECONDS):
-        # Even a replica, because it may be promoted at any moment.
+        # Pause writes even on a replica, because the replica may be promoted at any moment.
         await ask_or_raise(fleet, name, PAUSE_WRITES)
     look = await cluster.look([name])
     view = look.all_views[name]
@@ -151,13 +152,14 @@ async def restart(cluster: LocalCluster, server: OwnServer) -> None:
         server.check_ports()
     look = await cluster.look()
     _check_shard(cluster, server, look.views)
-    # A paused server is killed only now that it is known to be able to start. A stopped one is left as it is.
+    # Kill a paused server only after the check above has shown that the server may start again. If the server
+    # is already stopped, `kill` does nothing.
     await kill(cluster, server)
     await revive(cluster, stopped=[server])
 
 
 def _check_shard(cluster: LocalCluster, server: OwnServer, views: Views) -> None:
-    """Raise Refused if starting a primary would lose keys that another server, which is down, may have."""
+    """Raise Refused if bringing back `server` would lose keys that a paused or stopped server may have."""
     own_line = cluster.saved_line(server.name)
     if own_line is None:
         return
@@ -172,7 +174,8 @@ def _check_shard(cluster: LocalCluster, server: OwnServer, views: Views) -> None
             message = f"{server.name} stopped without saving, and its replica {name}, which is "
             message += f"{other.state}, would lose its keys by copying it."
             raise impossible(message)
-        # Without a running node to tell it of its successor, it would serve its old keys.
+        # Refuse if `other` has replaced `server` and no running node knows that. No node could then tell
+        # `server` about its successor, so `server` would serve its old keys.
         if shards.replaces(other_line, own_line) and not shards.knows_claim(views, other_line):
             raise impossible(
                 f"{server.name} has older keys than {name}, which replaced it and is {other.state}."
@@ -189,14 +192,15 @@ async def revive(
                 killed = await _resume(cluster, paused)
                 stopped = [*stopped, *killed]
                 await extend_quick_syncs()
-            lines = {server.name: cluster.saved_line(server.name) for server in stopped}
+            line_by_name = {server.name: cluster.saved_line(server.name) for server in stopped}
             unsaved = {server.name for server in stopped if server.saved_offset is None}
-            for names in shards.start_order(lines, unsaved):
+            for names in shards.start_order(line_by_name, unsaved):
                 servers = [cluster.servers[name] for name in names]
                 await _start(cluster, servers, extend_quick_syncs)
             await cluster.settle_for_clients()
     finally:
-        # Only now, because a server may answer and then exit, for example on a full disk.
+        # Clear the record of saved keys only at the end, and only for servers that are still running. A
+        # server may answer and then exit, for example on a full disk.
         for server in stopped:
             if server.state == "running":
                 server.note_saved(None)
@@ -206,10 +210,12 @@ async def revive(
 
 
 async def _resume(cluster: LocalCluster, servers: Sequence[OwnServer]) -> list[OwnServer]:
-    """Resume servers. Return those that had to be killed instead, and must be started.
+    """Resume servers. Return the servers that had to be killed instead, which the caller must start.
 
-    A restarted server gets only current news, and cannot be elected until it has synced. Besides,
-    Redis 8.10 can loop forever on the bus messages that queued up while another shard failed over twice.
+    A server is killed if it has missed too much, or if it hangs after it is resumed. A restart is safer,
+    because a restarted server gets only current bus messages and cannot be elected until it has synced. A
+    resumed server reads the bus messages that queued up during its pause. Redis 8.10 can loop forever on
+    those messages if another shard has failed over twice in that time.
     """
     views = (await cluster.look()).views
     killed = [server for server in servers if _is_outdated(cluster, server, views)]
@@ -220,21 +226,24 @@ async def _resume(cluster: LocalCluster, servers: Sequence[OwnServer]) -> list[O
         """Kill a resumed server that stays silent and has saved its keys, and add it to `killed`."""
         server = cluster.servers[problem.node or ""]
         is_hung = problem.cause is Cause.SILENT and server in servers
-        # Its writes are still paused, so its saved keys are current.
+        # A kill loses nothing here. The server's writes are still paused, so its saved keys are current.
         if is_hung and server.saved_offset is not None:
             server.signal(signal.SIGKILL)
             await _wait_for_exit(cluster, server)
             killed.append(server)
 
-    lines = {server.name: cluster.saved_line(server.name) for server in servers if server not in killed}
+    line_by_name = {
+        server.name: cluster.saved_line(server.name) for server in servers if server not in killed
+    }
     try:
-        for names in shards.start_order(lines, unsaved=()):
+        for names in shards.start_order(line_by_name, unsaved=()):
             for name in names:
                 server = cluster.servers[name]
                 if server.state == "paused":
                     cluster.changed = True
                 server.signal(signal.SIGCONT)
-            # A replaced primary must learn of that before it takes the writes that have queued up.
+            # Let the nodes agree before writes are unpaused. A primary that was replaced must learn that it
+            # is now a replica before it runs the writes that have queued up.
             await cluster.settle(shards.disagreement, on_away=kill_if_hung)
     finally:
         running = [server for server in servers if server.state == "running"]
@@ -250,12 +259,14 @@ def _is_outdated(cluster: LocalCluster, server: OwnServer, views: Views) -> bool
     saved = server.saved
     if own_line is None or saved is None or server.state != "paused":
         return False
-    # After two failovers it would first follow the wrong node, which Redis 8 then takes for a primary.
+    # The server is outdated if its shard has failed over twice. The server would first follow the wrong node,
+    # and Redis 8 would then treat that node as a primary.
     successors = (view for view in views.primaries if shards.replaces(view.me, own_line))
     # master_replid2 is the replication ID that a node had before it was promoted.
     if any(view.info.get("master_replid2") != saved.history for view in successors):
         return True
-    # If it lacks writes that only a server that is down has, it must not serve clients or be elected.
+    # The server is also outdated if it lacks writes that exist only on a paused or stopped server. Without
+    # those writes, it must not serve clients or be elected.
     for name in cluster.names_in("paused", "stopped"):
         other_line = cluster.saved_line(name)
         other_offset = cluster.servers[name].saved_offset
@@ -270,12 +281,12 @@ def _is_outdated(cluster: LocalCluster, server: OwnServer, views: Views) -> bool
 async def _start(
     cluster: LocalCluster, servers: Sequence[OwnServer], extend_quick_syncs: Callable[[], Awaitable[None]]
 ) -> None:
-    """Start servers, after replacing those that are still primaries wherever a replica has their keys."""
+    """Start servers. If a server is still a primary and a replica has its keys, promote the replica first."""
     views = await cluster.settle(shards.disagreement)
     for server in servers:
         replaced = await _replace_if_needed(cluster, server, views)
         if replaced:
-            # Each takeover needs the epoch of the last one.
+            # Wait until the nodes agree, because the next takeover needs to know the epoch of this one.
             views = await cluster.settle(partial(_unreplaced_reason, cluster, server))
     cluster.changed = True
     for server in servers:
@@ -290,12 +301,13 @@ async def _start(
 
 
 async def _replace_if_needed(cluster: LocalCluster, server: OwnServer, views: Views) -> bool:
-    """Promote a replica of a stopped server, if that is needed or saves time. Return whether it was."""
+    """Promote a stopped server's replica if that is needed or saves time. Return whether one was promoted."""
     line = cluster.saved_line(server.name)
     if line is None or not line.slots or shards.was_replaced(views, line):
         return False
-    # Only the primary knows of its half-moved slots. Without any, a takeover is quicker, because a server
-    # that starts as a primary rejects commands for 2 s.
+    # Do not replace a saved primary that has half-moved slots, because only the primary knows of those slots.
+    # For other saved primaries, a takeover is quicker: a server that starts as a primary rejects commands for
+    # 2 s.
     if line.has_open_slots and server.saved_offset is not None:
         return False
     replica = shards.successor(views, line.id, server.saved_offset, has_files=server.has_keys_on_disk)

@@ -1,8 +1,8 @@
 """Fails over on demand, and finds a key's primary.
 
-`up --rebalance` and `roll` let the nodes vote. Most servers allow a replica only one election in four node
-timeouts, which is a minute by default. So a fault uses TAKEOVER, which needs no votes, and makes it safe the
-way that a manual failover does: the primary pauses writes until the replica has them all.
+`up --rebalance` and `roll` fail over by election. But most servers allow a replica only one election in four
+node timeouts, which is a minute by default. So a fault uses TAKEOVER, which needs no votes. The fault makes
+TAKEOVER safe the way a manual failover does: the primary pauses writes until the replica has caught up.
 """
 
 from __future__ import annotations
@@ -18,16 +18,17 @@ from clusterboot.testing.faults.cluster import LocalCluster, impossible
 from clusterboot.wire.ask import ask_or_raise
 from clusterboot.wire.replies import Command
 
-# A day, because a test may keep a server paused for any time. `resume` and `heal` end the pause.
+# This pause lasts a day, because a test may keep a server paused for any length of time. `resume` and `heal`
+# end the pause.
 PAUSE_WRITES: Command = ("CLIENT", "PAUSE", "86400000", "WRITE")
 UNPAUSE: Command = ("CLIENT", "UNPAUSE")
-# The pause ends on its own if a failover is cut short. It outlasts the default node timeout, after which an
-# isolated primary rejects writes.
+# This pause lasts 20 s, so it ends on its own if a failover is interrupted. That is longer than the default
+# node timeout, so an isolated primary already rejects writes when the pause ends.
 _PAUSE_BRIEFLY: Command = ("CLIENT", "PAUSE", "20000", "WRITE")
 
 
 async def primary_of(cluster: LocalCluster, slot: int) -> str:
-    """Return the name of a slot's primary. If it is down and a replica will replace it, wait for that."""
+    """Return the name of a slot's primary. If that primary is down and will be replaced, wait until it is."""
 
     def find_reason(views: Views) -> str | None:
         owner = cluster.owner_name(views, slot)
@@ -108,7 +109,8 @@ async def _hand_over(cluster: LocalCluster, views: Views, owner: str, replica: V
         with suppress(NodeFailed):
             await cluster.fleet.ask(owner, UNPAUSE)
         raise
-    # From here on, an error leaves the pause to expire: a replaced primary would lose the writes it takes.
+    # If an error occurs from here on, do not unpause the primary, but let the pause expire. The primary may
+    # already have been replaced, and any write that it accepted would then be lost.
     await take_over(cluster, replica)
     await cluster.wait(lambda: _still_primary_reason(cluster, owner))
     await cluster.fleet.ask(owner, UNPAUSE)

@@ -1,6 +1,7 @@
 """Decides whether a test cluster has settled after a fault, and which server has a shard's keys. Pure.
 
-`views` always has only the servers that are running. The others may be stopped or paused on purpose.
+`views` contains only the servers that are running. The others may be stopped or paused on purpose, and are
+called "down" here. A "line" is a node's entry in CLUSTER NODES or nodes.conf.
 """
 
 from __future__ import annotations
@@ -21,13 +22,16 @@ class Stale(NamedTuple):
 
 
 def stale_lines(views: Views) -> Iterator[Stale]:
-    """Yield each node that does not list another as it is: with its role, its slots and its epoch."""
+    """Yield each pair of nodes in which one lists the other as unhealthy, or with outdated details.
+
+    The details are the node's role, its primary, its slots and its epoch.
+    """
     for lister in views.values():
         for line in lister.peers:
             if line.id not in views.name_by_id:
                 continue
             subject = views[views.name_by_id[line.id]]
-            # A replica lists its primary's epoch for itself.
+            # Do not compare a replica's epoch, because a replica shows its primary's epoch in its own line.
             is_epoch_current = line.is_replica or line.epoch == subject.me.epoch
             is_current = line.healthy and line.assignment == subject.me.assignment and is_epoch_current
             if not is_current:
@@ -35,21 +39,22 @@ def stale_lines(views: Views) -> Iterator[Stale]:
 
 
 def corrections(views: Views) -> Iterator[tuple[str, tuple[str, ...]]]:
-    """Yield a node's name and a command, for each thing that the node would never learn from gossip."""
-    owners = {view.id: view for view in views.primaries if view.me.slots}
+    """Yield (node name, command) pairs. Each command corrects a node where gossip never would."""
+    owner_by_id = {view.id: view for view in views.primaries if view.me.slots}
     for view in views.values():
-        # Redis ignores claims on a slot that it is importing, even those of the source's successor.
+        # Tell an importing node who owns the slot now. Redis ignores all claims on a slot that it is
+        # importing, even the claim of a replica that has replaced the source.
         for slot, _ in view.me.importing:
-            for owner in owners.values():
+            for owner in owner_by_id.values():
                 line = view.line_for(owner.id)
                 if line is None or line.is_replica:
                     continue  # the node has yet to learn that the owner is a primary
                 has_missed_claim = slot in owner.me.slots and slot not in line.slots
                 if has_missed_claim:
                     yield view.name, ("CLUSTER", "SETSLOT", str(slot), "NODE", owner.id)
-        # A replica may keep following its primary after that has become a replica itself.
+        # A replica may keep following a former primary that is now a replica too. Point it at the real one.
         followed = views.primary_of(view)  # `view` itself, unless it follows a running node
-        if followed is not view and followed.me.primary_id in owners:
+        if followed is not view and followed.me.primary_id in owner_by_id:
             yield view.name, ("CLUSTER", "REPLICATE", followed.me.primary_id)
 
 
@@ -81,7 +86,7 @@ def unserved_reason(views: Views) -> str | None:
 
 
 def unsettled_reason(views: Views) -> str | None:
-    """Return what is left of the last fault, apart from servers that are down, or None."""
+    """Return why the cluster has not settled after the last fault, or None. Down servers are not a reason."""
     if reason := unserved_reason(views):
         return reason
     for view in views.values():
@@ -93,7 +98,7 @@ def unsettled_reason(views: Views) -> str | None:
 
 
 def replaces(line: Peer, primary: Peer) -> bool:
-    """Return whether a node has a later claim on a primary's slots."""
+    """Return whether the node of `line` claims any of the slots of `primary`, with a higher epoch."""
     return bool(line.slots & primary.slots) and line.epoch > primary.epoch
 
 
@@ -109,18 +114,21 @@ def knows_claim(views: Views, primary: Peer) -> bool:
 
 
 def start_order(lines: Mapping[str, Peer | None], unsaved: Container[str]) -> list[list[str]]:
-    """Return the groups in which servers come back, given their own last lines. Each settles before the next.
+    """Return the groups of servers to bring back, in order. Each group settles before the next one starts.
 
-    An `unsaved` primary comes last, because the replica that has its keys may be among the others. A former
-    primary comes after its successor. Otherwise it would tell Redis 8 to make that node a primary again, even
-    if it has been replaced too.
+    `lines` has each server's own last line, by server name.
+
+    An `unsaved` primary comes last, because one of the other servers may be the replica that has its keys.
+
+    A former primary comes after its successor. Otherwise the former primary would tell Redis 8 to make the
+    successor a primary again, even if the successor has been replaced too.
     """
 
     def rank(name: str) -> tuple[bool, int]:
-        """Return whether it is an unsaved primary, and its number of successors. Lower ranks start first."""
+        """Return (is an unsaved primary, number of successors) for a server. Lower ranks start first."""
         own = lines[name]
         if own is None or not own.slots:
-            return False, 0  # not a primary, so neither applies
+            return False, 0  # the lowest rank, because both rules apply only to primaries with slots
         successors = [line for line in lines.values() if line and replaces(line, own)]
         return name in unsaved, len(successors)
 
@@ -135,7 +143,7 @@ def replicas_of(views: Views, primary_id: str) -> list[View]:
 
 
 def listable_replicas(views: Views) -> list[View]:
-    """Return the replicas that clients should find in CLUSTER SLOTS (isReplicaAvailable)."""
+    """Return the replicas that CLUSTER SLOTS should list, as the server's isReplicaAvailable decides."""
     owner_ids = {view.id for view in views.primaries if view.me.slots}
     return [view for view in views.values() if view.me.primary_id in owner_ids and view.repl_offset > 0]
 
@@ -143,7 +151,7 @@ def listable_replicas(views: Views) -> list[View]:
 def has_followed(replica: View) -> bool:
     """Return whether a replica has been in sync since it started. If not, its keys may be of any age."""
     down_seconds = replica.info.get("master_link_down_since_seconds", "0")
-    # For a link that was never up, Redis 6.2 reports the seconds since 1970, and later versions -1.
+    # If the link was never up, Redis 6.2 reports the seconds since 1970, and later versions report -1.
     was_never_up = down_seconds == "-1"
     if was_never_up or not down_seconds.isdigit():
         return False
@@ -163,7 +171,7 @@ def will_be_replaced(views: Views, primary_id: str) -> bool:
 
 
 def successor(views: Views, primary_id: str, saved_offset: int | None, *, has_files: bool) -> View | None:
-    """Return the replica that has the latest keys of a primary that is down, or None if no replica has.
+    """Return a replica that has the latest keys of a down primary, or None if there is no such replica.
 
     `saved_offset` is set if a fault has saved all of the primary's keys. `has_files` says whether the primary
     would start with any keys at all.

@@ -1,4 +1,4 @@
-"""Moves one slot, so that clients get MOVED, or leaves it half moved, so that they get ASK."""
+"""Moves one slot, or leaves it half moved. Clients get MOVED after a move, and ASK after half a move."""
 
 from __future__ import annotations
 
@@ -72,7 +72,8 @@ async def close_open_slots(cluster: LocalCluster, views: Views) -> None:
 async def _plan_move(cluster: LocalCluster, slot: int, to: str | None) -> tuple[Views, View, View]:
     """Return the views, and the source and target of a slot's move. Raises Refused if it cannot move."""
     wanted_name = None if to is None else cluster.find_server(to).name
-    # A server that misses the move could claim the slot again, or follow the wrong primary.
+    # Refuse while any server is down. A server that misses the move could later claim the slot again, or
+    # follow the wrong primary.
     down = cluster.names_in("paused", "stopped")
     if down:
         state = cluster.servers[down[0]].state
@@ -90,7 +91,7 @@ async def _plan_move(cluster: LocalCluster, slot: int, to: str | None) -> tuple[
         raise impossible(f"slot {slot} cannot move, because {source.name} is the only primary.", hint)
     if len(source.me.slots) == 1:
         raise impossible(f"slot {slot} is the last slot of {source.name}.", "move another slot to it first")
-    # By default, prefer a primary with slots, because the replicas of one without cannot take over.
+    # By default, prefer a target that has slots. If a primary has no slots, its replicas cannot take over.
     with_slots = [view for view in others if view.me.slots]
     without_slots = [view for view in others if not view.me.slots]
     targets = importers or (with_slots + without_slots)  # a half-moved slot can go only to its importer
