@@ -9,7 +9,7 @@ from clusterboot.topology.excerpts import Span
 from clusterboot.topology.typos import typo_in_value
 
 MAX_PROBLEMS = 100
-# A line and a column. It is empty for the whole file, which therefore sorts first.
+# A line and a column. A problem with the whole file has the empty tuple as its position, so it sorts first.
 _Position = tuple[int, int] | tuple[()]
 
 
@@ -50,7 +50,7 @@ class Problems:
         if span:
             typo = typo_in_value(span, message, secret)
             if typo:
-                if option_message:  # it must mention the typo too
+                if option_message:  # the message for options must mention the typo too
                     option_typo = typo_in_value(span, option_message, secret)
                     option_message = option_typo.message if option_typo else None
                 message, span, hint = typo
@@ -59,7 +59,7 @@ class Problems:
             return
         if self.is_full():
             return
-        location = Location(self._file, *position)  # with its line and column, if it has a position
+        location = Location(self._file, *position)  # an empty position adds no line or column
         problem = Problem(code, message, node=node, peer=peer, hint=hint, exit=Exit.USAGE, location=location)
         self._problems[position, message] = problem._replace(option_message=option_message)
 
@@ -76,7 +76,10 @@ class Problems:
         raise AssertionError("a problem was added")  # unreachable, but NoReturn needs it
 
     def is_full(self) -> bool:
-        """Return whether the limit has been reached. If so, `raise_if_any` mentions further problems."""
+        """Return whether there are already `MAX_PROBLEMS` problems, and remember the answer.
+
+        After this has returned True, `raise_if_any` adds a note that the file has more problems.
+        """
         self._overflowed = len(self._problems) >= MAX_PROBLEMS
         return self._overflowed
 

@@ -25,13 +25,16 @@ Schema = dict[str, Any]
 class Spec(NamedTuple):
     """The requirement on a value.
 
-    `expected` describes it for messages, where it follows "must be". `schema` is its JSON Schema. `convert`
-    checks anything that the schema cannot express, and returns the value to store. For an invalid value,
-    `convert` raises ValueError, with a message if `expected` is not enough.
+    `expected` describes the requirement. In a message, it follows the words "must be". `schema` is the
+    value's JSON Schema.
 
-    If the value can be a mapping with fixed keys, `section` names its entry in `SECTIONS`. If it can be a
-    list or a mapping with free-form keys, `entry` is the requirement on each value in it, except for the keys
-    in `entry_by_key`.
+    `convert` checks anything that the schema cannot express, and returns the value to store. It raises
+    ValueError for an invalid value. The error has a message only if `expected` is not enough.
+
+    If the value can be a mapping with fixed keys, `section` is the name of a section in `SECTIONS`.
+
+    If the value can be a list, or a mapping with free-form keys, `entry` is the requirement on each value
+    inside. `entry_by_key` overrides `entry` for particular keys.
     """
 
     expected: str
@@ -43,7 +46,10 @@ class Spec(NamedTuple):
 
 
 class Key(NamedTuple):
-    """A key's requirement and description. `default` only appears in the schema, and must match model.py."""
+    """A key's requirement and description.
+
+    `default` is only shown in the schema. It must match the actual default, which is in model.py.
+    """
 
     spec: Spec
     description: str = ""
@@ -130,7 +136,7 @@ def _parse_member(text: str) -> AddressPattern | str:
         return text.lower()
     if re.fullmatch("[0-9a-fA-F]{20,}", text):
         raise ValueError(f"a node ID has 40 hex digits, but {excerpt(text)} has {len(text)}")
-    # Text that may have a password is left to `parse`, because this message would quote it.
+    # If the text may have a password, let `parse` reject it, because the message below would quote the text.
     if ":" not in text and not may_have_password(text):
         raise ValueError(f"{excerpt(text)} is neither an address (host:port) nor a node ID (40 hex digits)")
     return parse(text)
@@ -370,7 +376,7 @@ SECTIONS = {
         keys=_SERVERS_KEYS,
     ),
 }
-"""Each section, by the key that it appears under. The top level of the file is under ""."""
+"""The sections, by the key that each appears under in the file. The top level has the empty key."""
 
 
 def json_schema() -> Schema:

@@ -18,9 +18,11 @@ from clusterboot.topology.rules import check_auth_tls_servers, resolve_nodes
 def load(data: bytes | str, file: str) -> Topology:
     """Return the validated topology that a file describes, with ranges expanded and defaults filled in.
 
-    `file` is the name shown in problems, and the base for relative paths (`tls.*`, `password_file`). No file
-    is read. Raises TopologyError with the problems in file order. Problems with the structure are reported
-    first, and problems with the meaning only once the structure is valid.
+    `data` is the file's content, so this function reads no file. `file` is the name that problems show.
+    Relative paths (`tls.*`, `password_file`) are resolved against the directory of `file`.
+
+    Raises TopologyError with the problems in file order. The structure is checked first. The meaning is
+    checked only if the structure is valid.
     """
     problems = Problems(file)
     text = data if isinstance(data, str) else decode(data, problems)
@@ -40,7 +42,8 @@ def load(data: bytes | str, file: str) -> Topology:
             raise
         repaired = syntax.add_missing_colons(text)
         if repaired != text:
-            return load(repaired, file)  # as valid YAML, the same mistake gets a better explanation
+            # The repaired text still has the user's mistake, but as valid YAML it gets a better explanation.
+            return load(repaired, file)
         failed_at = error.problems[-1].location
         if failed_at is None:
             raise

@@ -32,7 +32,7 @@ RESERVED_SETTINGS = {
 }
 """The settings that clusterboot sets on each spawned server, and why a topology cannot override them."""
 REPEATABLE_SETTINGS = ("loadmodule", "rename-command", "user")
-"""The settings that a server can have several times, with one line for each value."""
+"""The settings that can occur several times in a server's config file, with one line for each value."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,7 +66,7 @@ class Tls(NamedTuple):
 
 
 class Announce(NamedTuple):
-    """The address that other nodes use to reach a node, if it differs from the one that clusterboot uses."""
+    """The address at which other nodes reach a node, if clusterboot connects to a different address."""
 
     host: str
     port: int | None = None
@@ -77,8 +77,8 @@ class Node(NamedTuple):
     """One node of the topology.
 
     `name` is unique, and defaults to the address. `role`, `replica_of` (a name) and `slots` are None if the
-    file leaves them to clusterboot. `slots` is the empty set for `none`. `auth` is the node's own auth, or
-    the top-level auth if it has none.
+    file leaves them to clusterboot. `slots` is the empty set if the file says `slots: none`. `auth` is the
+    node's own auth, or the top-level auth if the node has no auth of its own.
     """
 
     name: str
@@ -103,7 +103,7 @@ class RetireEntry(NamedTuple):
     """A member listed under `retire`, identified by an address (in `node`), an `id`, or both.
 
     `name` defaults to the address, or to the ID if there is no address. `node` has no role, slots or zone.
-    `line` is the line on which the file lists it, for messages.
+    `line` is the entry's line number in the file, for use in messages.
     """
 
     name: str
@@ -128,12 +128,12 @@ class Topology(NamedTuple):
     `primaries` is the number of primaries with slots, if the file sets it. `slots` is "none" if the nodes are
     only joined. `balance` is what --rebalance balances across the primaries.
 
-    `hub` is a node name. `retire` lists the members to remove, whose names differ from those in `nodes`.
-    `warnings` are non-fatal problems in the file.
+    `hub` is a node name. `retire` lists the members to remove. No such member has the name of a node under
+    the file's `nodes`. `warnings` are non-fatal problems in the file.
 
-    `leaving` and `gone` are filled in during a run. A retiring member that is still running is added to
-    `nodes`, and its name goes in `leaving`. The IDs of the other retiring members go in `gone`. A run
-    also fills in `barred`, the nodes that have cluster-replica-no-failover yes.
+    A run fills in `leaving`, `gone` and `barred`. A retiring member that is still running is added to
+    `nodes`, and its name goes in `leaving`. The IDs of the other retiring members go in `gone`. `barred`
+    names the nodes on which cluster-replica-no-failover is set to yes.
     """
 
     nodes: tuple[Node, ...]

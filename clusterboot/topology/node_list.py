@@ -115,7 +115,8 @@ def _group_by_entry(
 ) -> Iterator[tuple[NodeDraft, NodeDraft, str]]:
     """Group conflicting drafts by their entries in the file, so that a duplicate range is only one problem.
 
-    Yields the first pair in each group, and the start of a message, such as "'h:1' and 5 more are".
+    Yields three values for each group: the two drafts of its first pair, and the start of a message, such as
+    "'h:1' and 5 more are".
     """
     groups: dict[tuple[int, int], list[tuple[NodeDraft, NodeDraft]]] = {}
     for draft, other in pairs:
@@ -142,7 +143,7 @@ def _check_announced(drafts: list[NodeDraft], problems: Problems) -> None:
     seen: dict[tuple[str, Endpoint], NodeDraft] = {}
     for draft in drafts:
         public_host = draft.announce.host if draft.announce else draft.host
-        addresses = []  # for each: its name in a message, its port, and the key that sets it
+        addresses = []  # each item has the noun for a message, the port, and the key that sets the address
         if draft.announce:
             addresses.append(("announced address", draft.announce.port or draft.port, "announce"))
         if draft.announce and draft.announce.bus_port:
@@ -161,7 +162,7 @@ def _check_announced(drafts: list[NodeDraft], problems: Problems) -> None:
 
 def _check_bus_ports(drafts: list[NodeDraft], problems: Problems) -> None:
     """Find bus ports that equal the client port or would be above 65535. Such a server cannot start."""
-    too_high: dict[int, list[NodeDraft]] = {}
+    too_high_by_entry: dict[int, list[NodeDraft]] = {}
     for draft in drafts:
         announced_bus_port = draft.announce.bus_port if draft.announce else None
         has_bus_port = bool(draft.bus_port or announced_bus_port)
@@ -169,8 +170,9 @@ def _check_bus_ports(drafts: list[NodeDraft], problems: Problems) -> None:
             message = f"{excerpt(draft.name)} has the same bus port and client port; they must differ"
             problems.add("topology-bus-port", message, draft.span.at("bus_port"), node=draft.name)
         elif draft.port + BUS_OFFSET > MAX_PORT and not has_bus_port:
-            too_high.setdefault(id(draft.span), []).append(draft)  # one group per entry in the file
-    for group in too_high.values():
+            # The drafts of one entry in the file share a span, so each entry becomes one problem.
+            too_high_by_entry.setdefault(id(draft.span), []).append(draft)
+    for group in too_high_by_entry.values():
         draft = group[0]
         ports = sorted({node.port for node in group})
         if len(ports) == 1:
@@ -219,7 +221,7 @@ def _check_member_entry(member: NodeDraft, problems: Problems) -> bool:
 
 
 def _check_retiring(retiring: list[NodeDraft], drafts: list[NodeDraft], problems: Problems) -> None:
-    """Find retiring members that are listed twice, or that share an address or name with one of `drafts`."""
+    """Find retiring members that are listed twice, or that have the address or name of a staying node."""
     once_hint = "list each member once"
     first_by_id: dict[str, NodeDraft] = {}
     for member in retiring:
@@ -232,17 +234,17 @@ def _check_retiring(retiring: list[NodeDraft], drafts: list[NodeDraft], problems
     with_address = [member for member in retiring if member.host]
     # This reports duplicate addresses. The index that it returns is not needed here.
     _check_listed_once(with_address, code="topology-retire", hint=once_hint, problems=problems)
-    staying: dict[Endpoint, NodeDraft] = {}
+    staying_by_endpoint: dict[Endpoint, NodeDraft] = {}
     for node in drafts:
         if node.announce:
             announced = endpoint_of(node.announce.host, node.announce.port or node.port)
-            staying[announced] = node
+            staying_by_endpoint[announced] = node
     for node in drafts:  # a listed address takes precedence over an announced one
-        staying[node.endpoint] = node
+        staying_by_endpoint[node.endpoint] = node
     conflicts = []
     for member in with_address:
-        if member.endpoint in staying:
-            conflicts.append((member, staying[member.endpoint]))
+        if member.endpoint in staying_by_endpoint:
+            conflicts.append((member, staying_by_endpoint[member.endpoint]))
     for member, draft, subject_and_verb in _group_by_entry(conflicts):
         where = "listed under 'nodes'" if draft.endpoint == member.endpoint else "announced by the node"
         message = f"{subject_and_verb} also {where} on line {draft.span.line}"
@@ -252,12 +254,15 @@ def _check_retiring(retiring: list[NodeDraft], drafts: list[NodeDraft], problems
 
 
 def _check_names(retiring: list[NodeDraft], drafts: list[NodeDraft], problems: Problems) -> None:
-    """Find duplicate names. Messages, passwords and connections all identify nodes by name."""
+    """Find retiring members whose name is already in use.
+
+    Names must be unique, because messages, passwords and connections all identify a node by its name.
+    """
     staying = index_drafts(drafts)
-    seen: dict[str, NodeDraft] = {}
+    first_by_name: dict[str, NodeDraft] = {}
     for member in retiring:
         draft = find_draft(member.name, staying)
-        first = seen.setdefault(member.name, member)
+        first = first_by_name.setdefault(member.name, member)
         if draft is not None and draft.endpoint != member.endpoint:
             where = f"already used under 'nodes', on line {draft.span.line}"
         elif first is member:

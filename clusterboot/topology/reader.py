@@ -36,7 +36,7 @@ _LIMIT_CHECKS: dict[str, Callable[[Any, Any], object]] = {
 class Violation(NamedTuple):
     """A value that does not satisfy `spec`.
 
-    For a missing or unknown key, `value` is MISSING or UNKNOWN, and `span` is that of the enclosing mapping.
+    For a missing or unknown key, `value` is MISSING or UNKNOWN, and `span` is the enclosing mapping's span.
     """
 
     path: KeyPath
@@ -44,7 +44,7 @@ class Violation(NamedTuple):
     value: Any
     spec: Spec
     reason: str = ""  # the complete message from `Spec.convert`, if it gave one
-    option_reason: str | None = None  # the same as a `Problem.option_message`
+    option_reason: str | None = None  # replaces `reason` if the user gave options; see `Problem`
 
 
 def read_values(values: Any, span: Span, directory: Path = Path()) -> tuple[Any, list[Violation]]:
@@ -58,7 +58,7 @@ def read_values(values: Any, span: Span, directory: Path = Path()) -> tuple[Any,
 
 
 def is_valid(spec: Spec, value: str | int) -> bool:
-    """Return whether a scalar satisfies `spec`, so that a hint never suggests another invalid value."""
+    """Return whether a scalar satisfies `spec`. Hints use this check to avoid suggesting an invalid value."""
     reader = _Reader(directory=Path())
     return reader.read(spec, value, Span(line=1, column=1), path=()) is not INVALID
 
@@ -76,7 +76,7 @@ class _Reader:
             return self._read_section(spec, value, span, path)
         reason = ""
         option_reason = None
-        # Reject a list with more than MAX_NODES entries without reading them.
+        # Reject a list of nodes or members that has more than MAX_NODES entries. Do not read the entries.
         is_long_list = isinstance(value, list) and len(value) > MAX_NODES
         has_too_many_nodes = is_long_list and spec in (NODES, MEMBERS)
         if _has_type(value, spec.schema) and not has_too_many_nodes:
@@ -116,7 +116,7 @@ class _Reader:
         return section.build(**parsed)
 
     def _read_entries(self, spec: Spec, values: Any, span: Span, path: KeyPath) -> Any:
-        """Read the entries of a list, or the values of free-form keys. A scalar is returned unchanged."""
+        """Read the values in a list or in a mapping with free-form keys. Return a scalar unchanged."""
         if spec.entry is None or not span.items:
             return values
         parsed = {}

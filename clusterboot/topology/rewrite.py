@@ -79,7 +79,7 @@ _ONLY_PORTS = (
 _ONLY_HOSTS = rf"[\w.-]+{_OPEN_BRACKET}[\d.:,-]+{_CLOSE_BRACKET}[\w.-]*"
 
 Entry = tuple[str, dict[str, Any]]
-"""An address, which may be a range, and the other keys."""
+"""A node's address, which may be a range, and the node's other keys with their values."""
 
 
 def rewrite_hint(path: KeyPath, values: Any, span: Span) -> str | None:
@@ -90,7 +90,8 @@ def rewrite_hint(path: KeyPath, values: Any, span: Span) -> str | None:
     """
     value = values
     if path and path[0] not in values:
-        # The nodes may be listed under another key, such as 'servers', which is never a list in our format.
+        # The expected key is missing, so look for the nodes in the file's other lists. They may be under a
+        # key such as 'servers', which is never a list in our format.
         lists = {key: nodes for key, nodes in values.items() if isinstance(nodes, list)}
         lists.pop("retire", None)  # these members are not nodes
         is_by_role = all(key in _ROLES for key in lists)
@@ -100,7 +101,7 @@ def rewrite_hint(path: KeyPath, values: Any, span: Span) -> str | None:
             value = value[step]
         is_top_level_key = len(path) == 1
         if is_top_level_key and isinstance(value, list):
-            return None  # it is empty, or too long
+            return None  # the list was rejected for being empty or too long, so there is nothing to translate
     nodes, assumption = rewrite_nodes(value)
     if not nodes:
         return None
@@ -108,7 +109,7 @@ def rewrite_hint(path: KeyPath, values: Any, span: Span) -> str | None:
     if is_whole_file_or_list:
         head = f"use this instead:\n{path[0]}:" if path else "use this instead:\nversion: 1\nnodes:"
         return assumption + head + "".join(f"\n  - {node}" for node in nodes)
-    # In a mapping, the problem points at one value, but the text replaces all keys.
+    # For a mapping, say that the hint replaces the whole entry, because the problem points at only one value.
     head = "replace the whole entry with:" if isinstance(value, dict) else "use this instead:"
     list_span = span.at(*path[:-1])
     is_in_brackets = list_span.source == "["
@@ -118,9 +119,10 @@ def rewrite_hint(path: KeyPath, values: Any, span: Span) -> str | None:
 
 
 def rewrite_nodes(value: Any) -> tuple[list[str], str]:
-    """Return valid entries for the nodes that `value` was meant to describe, or none if that is unclear.
+    """Return valid entries for the nodes that `value` was meant to describe, and the assumption made.
 
-    A range may lack its host or port. The second value then starts the hint by saying what was assumed.
+    The list of entries is empty if it is unclear what was meant. The assumption is empty unless `value` is a
+    range that lacks its host or its port. It is then the start of a hint, such as "if the port is 6379, ".
     """
     if isinstance(value, list) and len(value) == 1:
         value = value[0]  # YAML reads [7001:7006] as a list
@@ -128,7 +130,8 @@ def rewrite_nodes(value: Any) -> tuple[list[str], str]:
         value = ",".join(value)  # YAML reads {7001..7006} and {7001,7002} as mappings
     if isinstance(value, str) and len(value) <= MAX_LENGTH:
         if re.fullmatch(_ONLY_PORTS, value):
-            address = _short_form("127.0.0.1", port=[value])  # in a list, 7001:7006 is read as a range
+            # Pass the ports as a list, so that `_short_form` turns 7001:7006 into the range 7001-7006.
+            address = _short_form("127.0.0.1", port=[value])
             return _valid_nodes(address), "if these are ports on this machine, "
         if re.fullmatch(_ONLY_HOSTS, value):
             return _valid_nodes(f"{value}:6379"), "if the port is 6379, "
@@ -173,7 +176,8 @@ def _format_nodes(value: Any) -> Iterator[str]:
         if "name" in keys and pattern.count > 1:
             raise AddressError  # several nodes cannot share a name
         for host, port, bus_port in pattern.addresses():
-            # A name in `keys` replaces the None and so comes first. `format_mapping` omits a None.
+            # "name" is listed first so that a name from `keys` is printed first. `format_mapping` omits any
+            # field that is still None.
             fields = {"name": None, "host": host, "port": port, "bus_port": bus_port, **keys}
             text = format_mapping(fields)
             if "auth" in keys or not is_showable(text):
@@ -212,7 +216,7 @@ def _nodes_in(value: Any) -> Iterator[Entry]:
 
 
 def _nodes_in_mapping(values: Mapping[str, Any]) -> Iterator[Entry]:
-    """Yield the nodes in a mapping that describes one node, one shard, or nodes by name or address."""
+    """Yield the nodes in a mapping. It describes one node or one shard, or has a key for each node."""
     keys = dict(translate_node_key(key, value) for key, value in values.items())
     has_synonyms = len(keys) < len(values)  # two keys mean the same, such as 'hostname' and 'ip'
     if has_synonyms:
@@ -260,7 +264,7 @@ def _nodes_by_key(keys: dict[str, Any]) -> Iterator[Entry]:
     others = [key for key in keys if key not in _NODE_KEYS]
     is_one_address = len(others) == 1 and re.search("[.:]", others[0])
     if node_keys and not is_one_address:
-        raise AddressError  # only an address may appear alongside node keys
+        raise AddressError  # next to node keys, the only other key allowed is a single address
     for key in others:
         yield from _nodes_in_item(key, keys[key], node_keys)
 

@@ -1,6 +1,7 @@
 """Rules that involve several values: the roles and slots of the nodes, and related keys in one mapping.
 
-Implied roles are filled in. A node is a primary if it has slots or if another node's `replica_of` names it.
+This module also fills in the roles that the file implies. A node is a primary if it has slots, or if another
+node's `replica_of` names it.
 """
 
 from __future__ import annotations
@@ -27,13 +28,13 @@ _SETTING_CHARACTERS = frozenset("abcdefghijklmnopqrstuvwxyz0123456789-")
 def resolve_nodes(
     topology: Topology, drafts: list[NodeDraft], retiring: list[NodeDraft], span: Span, problems: Problems
 ) -> str | None:
-    """Check references between nodes and to `retiring`, fill in roles, and return the hub's name."""
+    """Check the nodes' references, roles and slots, fill in the implied roles, and return the hub's name."""
     index = check_unique(drafts, problems)
     retiring_index = index_drafts(retiring)
     find = partial(_find_node, index, retiring_index, problems)
     _check_roles(drafts, find, problems)
     if problems:
-        primaries = 0  # check the counts only if no other problem could distort them
+        primaries = 0  # skip the checks of the counts, because the earlier problems could distort the counts
     elif topology.primaries is None:
         primaries = _check_counts(drafts, topology, span, problems)
     else:
@@ -64,7 +65,7 @@ def _find_node(
     if node := find_draft(text, index):
         return node
     if problems.is_full():
-        return None  # searching for the closest name is slow
+        return None  # the problem would not be listed, so skip the slow search for the closest name
     peer = None
     if member := find_draft(text, retiring_index):
         peer = member.name
@@ -107,7 +108,7 @@ def _check_roles(drafts: list[NodeDraft], find: FindNode, problems: Problems) ->
             of_upstream = f" of {excerpt(upstream.name)}" if upstream else ""
             name = excerpt(primary.name)
             message = f"{name} is itself a replica{of_upstream}, but replica_of must name a primary"
-            if upstream and upstream not in primary_of:  # it has no primary of its own
+            if upstream and upstream not in primary_of:  # `upstream` does not follow another node in turn
                 hint = f"set replica_of: {upstream.name}"
         else:
             primary.role = "primary"
@@ -116,7 +117,10 @@ def _check_roles(drafts: list[NodeDraft], find: FindNode, problems: Problems) ->
 
 
 def _cycle_from(draft: NodeDraft, primary_of: dict[NodeDraft, NodeDraft]) -> dict[NodeDraft, None]:
-    """Follow the chain of primaries from `draft`, and return its nodes if it leads back to `draft`."""
+    """Follow the chain of primaries from `draft`. Return the chain's nodes if it is a cycle back to `draft`.
+
+    Otherwise return an empty dict.
+    """
     cycle: dict[NodeDraft, None] = {}  # a set that keeps its order
     node = draft
     while node in primary_of and node not in cycle:
@@ -225,8 +229,9 @@ def _check_counts(drafts: list[NodeDraft], topology: Topology, span: Span, probl
 def _per_primary_hint(replicas: int, nodes: int) -> str | None:
     """Return a hint if `replicas` looks like a total rather than a number per primary.
 
-    The user may have counted all replicas or, as in Kubernetes, all nodes. That is likely if the value leaves
-    no primary, or a single primary with more replicas than requested.
+    The user may have given the total number of replicas or, as in Kubernetes, the total number of nodes. That
+    is likely in two cases: the value leaves no primary at all, or it leaves a single primary that would get
+    more replicas than requested.
     """
     shard_size = 1 + replicas
     fits_as_given = nodes == shard_size or nodes >= 2 * shard_size  # exactly one shard, or at least two
@@ -235,15 +240,18 @@ def _per_primary_hint(replicas: int, nodes: int) -> str | None:
     if replicas < nodes:  # the user counted all replicas
         primaries = nodes - replicas
         meant = max(1, replicas // primaries)
-    else:  # the user counted all nodes, and six are enough for three primaries with a replica each
-        meant = 1 if nodes >= 6 else 0
+    else:  # the user counted all nodes
+        meant = 1 if nodes >= 6 else 0  # six nodes are enough for three primaries with one replica each
     return f"'replicas' is per primary; did you mean {meant}?"
 
 
 def _check_primaries(
     drafts: list[NodeDraft], topology: Topology, span: Span, problems: Problems, *, has_retiring: bool
 ) -> int:
-    """Check `primaries` against the roles and nodes, and return it plus the primaries with slots: none."""
+    """Check that the key `primaries` fits the roles and the nodes, and return the total number of primaries.
+
+    The key counts only the primaries that have slots. The total also includes the nodes with slots: none.
+    """
     assert topology.primaries is not None, "the caller has checked it"
     wanted = topology.primaries
     place = span.at("primaries")
@@ -288,7 +296,7 @@ def _check_primaries(
 
 
 def _not_counted_clause(replicas: int, slotless: int, has_retiring: bool) -> str:
-    """Return the end of a message that lists the kinds of nodes in this file that cannot own slots."""
+    """Return the end of a message. It lists the kinds of nodes in this file that cannot own slots."""
     kinds = []
     if replicas:
         kinds.append("replicas (set by role or replica_of)")
@@ -300,18 +308,18 @@ def _not_counted_clause(replicas: int, slotless: int, has_retiring: bool) -> str
 
 
 def _check_overlaps(drafts: list[NodeDraft], problems: Problems) -> None:
-    given = [draft.slots or Slots() for draft in drafts]
+    slots_per_draft = [draft.slots or Slots() for draft in drafts]
     claims = []
-    for number, slots in enumerate(given):
+    for index, slots in enumerate(slots_per_draft):
         for low, high in slots.ranges:
-            claims.append((low, high, number))
+            claims.append((low, high, index))
     highest_claimed = -1  # no slot is claimed yet
-    owner = -1  # the number of the node that claims `highest_claimed`
-    for low, high, number in sorted(claims):  # by their first slot
-        if low <= highest_claimed and number != owner:
-            first = drafts[min(number, owner)]
-            second = drafts[max(number, owner)]
-            shared = given[number] & given[owner]
+    owner_index = -1  # the index of the draft that claims `highest_claimed`
+    for low, high, index in sorted(claims):  # sorted by their first slot
+        if low <= highest_claimed and index != owner_index:
+            first = drafts[min(index, owner_index)]
+            second = drafts[max(index, owner_index)]
+            shared = slots_per_draft[index] & slots_per_draft[owner_index]
             subject_and_verb = f"{shared.phrase} {inflect('is', shared)} assigned"
             message = f"{subject_and_verb} to both {excerpt(first.name)} and {excerpt(second.name)}"
             place = second.span.at("slots")
@@ -319,7 +327,7 @@ def _check_overlaps(drafts: list[NodeDraft], problems: Problems) -> None:
             problems.add("topology-slots", message, place, node=second.name, peer=first.name, hint=hint)
         if high > highest_claimed:
             highest_claimed = high
-            owner = number
+            owner_index = index
 
 
 def _check_coverage(drafts: list[NodeDraft], primaries: int, problems: Problems) -> None:
@@ -372,7 +380,10 @@ def _warn_of_slot_pairs(drafts: list[NodeDraft], problems: Problems) -> None:
 
 
 def _check_weights(drafts: list[NodeDraft], primaries: int, topology: Topology, problems: Problems) -> None:
-    """Check that each weight yields at least one slot. Skipped if clusterboot chooses the primaries."""
+    """Check that each weight yields at least one slot.
+
+    The check is skipped if clusterboot has yet to choose which nodes become primaries.
+    """
     candidates = [draft for draft in drafts if draft.role != "replica"]
     if topology.primaries:
         has_choice = primaries < len(candidates)
@@ -416,15 +427,18 @@ def _warn_of_loopback(drafts: list[NodeDraft], problems: Problems) -> None:
 
 
 def _warn_of_zones(drafts: list[NodeDraft], problems: Problems) -> None:
-    """Warn about zone names that only look the same, because a replica could land in its primary's zone."""
-    first_spellings: dict[str, str] = {}  # by how they look
+    """Warn about zone names that look the same but differ.
+
+    Such names count as different zones, so a replica could end up in the same real zone as its primary.
+    """
+    spelling_by_appearance: dict[str, str] = {}  # the first spelling in the file
     reported: set[str] = set()
     for draft in drafts:
         zone = draft.zone
         if not zone:
             continue
         appearance = to_ascii(zone).strip("'\"")
-        first = first_spellings.setdefault(appearance, zone)
+        first = spelling_by_appearance.setdefault(appearance, zone)
         if zone != first and zone not in reported:
             reported.add(zone)
             zones = f"the zones {excerpt(first)} and {excerpt(zone)}"
@@ -438,7 +452,7 @@ def check_auth_tls_servers(span: Span, drafts: Iterable[NodeDraft], problems: Pr
     checks = {"auth": _check_auth, "tls": _check_tls, "servers": _check_servers}
     owners = [draft.span for draft in drafts]
     owners.append(span)
-    # Several nodes may share a mapping through an alias, so collect the mappings by identity.
+    # Collect the mappings by identity, to check each only once. Nodes may share a mapping through an alias.
     pending = {}
     for owner in owners:
         for key, check in checks.items():
@@ -461,7 +475,7 @@ def _check_auth(span: Span, problems: Problems) -> None:
     variable = re.fullmatch(r"\$(?:\{(\w+)[^{}]*\}|[A-Z_]+)", place.text or "")  # ${NAME} or $NAME
     if variable:
         message = "'password' looks like a variable, but variables are not expanded in a topology file"
-        # Do not show $NAME, because it may be a password.
+        # The hint shows the name in ${NAME}, but not in $NAME, because $NAME may be a real password.
         name = variable[1]  # set only for ${NAME}
         hint = f"use password_env: {name}" if name else "set password_env to the variable's name"
         problems.warn("topology-variable", message, place, node=None, hint=hint)

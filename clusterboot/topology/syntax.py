@@ -28,22 +28,23 @@ _BARE_ADDRESS = r" *([\w.-]+:\d(?:\d*@\d+,[\w.,=-]*|[\d@-]*))\s*"
 # An entry that is only an address, with its indentation.
 _ADDRESS_ENTRY = r"( *)- +\S+:\d+['\"]?(?=\s*$|\s+#)"
 
-# The end of a CLUSTER NODES address, up to the comma before its hostname, which may be empty.
+# The end of a CLUSTER NODES address, up to the comma before the hostname. The hostname may be empty.
 _BEFORE_HOSTNAME = re.compile(
     r":[0-9]+@[0-9]+"  # :7001@17001
     r"(?=,,"  # followed by an empty hostname,
     rf"|,{HOSTNAME}"  # or by a hostname
     r"(?![^\s,\]}]))"  # that ends at a space, a comma, a closing bracket or the end of the line
 )
-# Enough for a file with the maximum number of nodes. Scanning deeply nested brackets takes quadratic time.
+# Scan at most this many tokens, because scanning deeply nested brackets takes quadratic time. The limit is
+# enough for a file with the maximum number of nodes.
 _MAX_TOKENS = 10_000
 
 _BARE_VALUE = r"[^\s,{}]+"
 _KEY_AND_VALUE = rf"(?:{ANY_KEY}): {_BARE_VALUE}"
 _OPTIONAL_DASH = r"(?:- +)?"
-# As in "- host: a, port: 7001".
+# Several keys on one line without braces, as in "- host: a, port: 7001".
 _KEYS_IN_LINE = rf" *({_OPTIONAL_DASH})((?:{_KEY_AND_VALUE}, *)+{_KEY_AND_VALUE})\s*"
-# What the parser's messages quote, such as 'x' or <scalar>.
+# A quoted part of a parser's message, such as 'x' or <scalar>.
 _QUOTED = r"'[^']*'|<[^>]*>"
 _QUOTE_HINT = "put the value in quotes"
 _QUOTE_FLOW_HINT = "put the value in quotes if it contains , : { or ["
@@ -74,7 +75,7 @@ _UNCLOSED_CONSTRUCTS = (
     ("flow mapping", "a mapping in { }"),
     ("flow node", "a list in [ ] or a mapping in { }"),
     ("quoted scalar", "quoted text"),
-    ("", "a YAML construct"),  # "" is a part of every context
+    ("", "a YAML construct"),  # the fallback, because every context contains the empty string
 )
 
 _COMMENT = r"(?:^|\s)#.*"
@@ -96,7 +97,7 @@ _FOREIGN_FORMATS = {
         "this is an unrendered Helm or Jinja template",
         "render it first, for example with 'helm template'",
     ),
-    # Expanding this variable would write the password into the file.
+    # A password variable gets its own hint, because expanding it would write the password into the file.
     _BEFORE_KEY + r"(?:auth|password|password_env): *['\"]?(\$\{(\w+)\})": (
         "this is a variable, but variables are not expanded in a topology file",
         r"set password_env: \2 under 'auth'",
@@ -111,8 +112,8 @@ _FOREIGN_FORMATS = {
     ),
     r"\s*(//|;)": ("this does not start a comment in YAML", "use '#' instead"),
     r"\s*<(?i:!doctype|html|\?xml)": ("this is a web page, not a topology file", "download the raw file"),
-    # Docker Compose, Ansible and redis.conf. The second line matches CLUSTER NODES output and redis-cli
-    # commands, even if they were pasted as list entries under 'nodes'.
+    # The first line of this pattern matches Docker Compose, Ansible and redis.conf. The second line matches
+    # CLUSTER NODES output and redis-cli commands, even if they were pasted as list entries under 'nodes'.
     r"services:|(?:all:|\[[\w:-]+\])\s*$|port +\d|(?:bind|cluster-enabled|appendonly) +\w"
     r"|[\s-]*(?:[0-9a-f]{40}|(?:redis|valkey)-cli) +[\w-]": (
         "this file is for another tool and is not a topology file",
@@ -127,12 +128,12 @@ _FOREIGN_FORMATS = {
 
 def explain_error(error: yaml.YAMLError | ValueError, text: str) -> _Reason:
     """Explain why the parser failed."""
-    if isinstance(error, ValueError):  # the pure Python scanner, on "\U00110000"
+    if isinstance(error, ValueError):  # the pure Python scanner raises this for an escape like "\U00110000"
         return "an escape refers to a character that does not exist", None, None
     if not isinstance(error, yaml.MarkedYAMLError) or error.problem_mark is None:
         return "this is not valid YAML", None, None
     mark = error.problem_mark
-    opened = error.context_mark  # where the construct that the parser was reading starts
+    opened = error.context_mark  # the start of the construct that the parser was reading
     problem = error.problem or ""
     is_past_last_line = mark.line >= len(text.splitlines())
     mentions_end = "stream end" in problem or "end of stream" in problem
@@ -194,7 +195,10 @@ def _explain_line(text: str, mark: yaml.Mark, opened: yaml.Mark | None, problem:
 
 
 def _overindent_typo(text: str, line: int, column: int) -> Typo | None:
-    """Return the problem if a key is indented more than the key above it, which already has a value."""
+    """Return the typo if a key is indented more than the key above, although that key already has a value.
+
+    `line` and `column` are the position at which the parser failed. Both count from 0.
+    """
     *rows_above, row = text.splitlines()[: line + 1]
     key = re.match(rf"{LINE_START}(?:{ANY_KEY})", row)
     rows_with_content = [earlier for earlier in rows_above if has_content(earlier)]
@@ -211,7 +215,7 @@ def _overindent_typo(text: str, line: int, column: int) -> Typo | None:
 
 
 def add_missing_colons(text: str) -> str:
-    """Add a colon after each address in `text` that has keys below it, so that YAML reads it as a mapping."""
+    """Add a colon after each address that has keys below it, so that YAML reads the entry as a mapping."""
     rows = text.splitlines(keepends=True)
     entry_above = None  # set if the previous line with content is only an address
     index_above = 0
@@ -230,21 +234,22 @@ def add_missing_colons(text: str) -> str:
 
 
 def find_foreign_format(text: str, lines: Iterable[int], *, parsed: bool) -> Typo | None:
-    """Return a problem if text in another format causes the problems on `lines`, which count from 1.
+    """Return a typo if text in another format is the cause of the problems on `lines`.
 
-    `parsed` is False if the YAML parser failed.
+    `lines` are line numbers that count from 1. `parsed` is False if the YAML parser failed.
     """
     rows = [re.sub(_COMMENT, "", row) for row in text.splitlines()]
     suspects = set(lines)
     if not parsed:
-        # The parser may read a line as the start of multi-line text, and fail on the next line.
+        # Suspect the line above too. The parser may read a foreign line as the start of multi-line text, and
+        # fail only on the next line.
         lines_above = {_nonblank_line_above(rows, line) for line in suspects}
         suspects |= lines_above
     suspect_rows = [row for number, row in enumerate(rows, 1) if number in suspects]
     for pattern, (message, hint) in _FOREIGN_FORMATS.items():
         if not any(re.match(pattern, row) for row in suspect_rows):
             continue
-        # Report the first such line in the file, even if the parser accepted it.
+        # Report the first line in the file that matches this pattern, even if the parser accepted that line.
         for number, row in enumerate(rows, 1):
             if match := re.match(pattern, row):
                 # A pattern's group, if it has one, marks the foreign text.
@@ -255,7 +260,10 @@ def find_foreign_format(text: str, lines: Iterable[int], *, parsed: bool) -> Typ
 
 
 def _nonblank_line_above(rows: list[str], line: int) -> int:
-    """Return the number of the nearest line above `line` that is not blank, or 1. Both count from 1."""
+    """Return the number of the nearest nonblank line above `line`, or 1 if there is none.
+
+    Line numbers count from 1.
+    """
     for number in range(line - 1, 0, -1):
         if rows[number - 1].strip():
             return number
@@ -263,15 +271,15 @@ def _nonblank_line_above(rows: list[str], line: int) -> int:
 
 
 def _split_address_typo(text: str, lines: set[int]) -> Typo | None:
-    """Return the problem if YAML splits a CLUSTER NODES address on one of `lines` at its comma."""
-    commas = set()  # by line and column
+    """Return the typo if YAML splits a CLUSTER NODES address at its comma. Only `lines` are checked."""
+    commas = set()  # the line and column of each comma before a hostname
     for line, row in enumerate(text.splitlines(), 1):
         if line in lines:
             for address in _BEFORE_HOSTNAME.finditer(row):
                 commas.add((line, address.end() + 1))
     if not commas:
         return None
-    # Only the scanner knows whether a comma is inside brackets and outside quotes.
+    # Run the YAML scanner, because only it knows whether a comma is inside brackets and outside quotes.
     tokens = yaml.scan(text, getattr(yaml, "CSafeLoader", yaml.SafeLoader))
     with suppress(yaml.YAMLError, ValueError):
         for token in islice(tokens, _MAX_TOKENS):
