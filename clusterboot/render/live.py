@@ -29,16 +29,20 @@ if TYPE_CHECKING:
     from clusterboot.core.diagnosis.verdict import NodeHealth
 
 FRAMES_PER_SECOND = 10
-MAX_ROWS = 16  # up to this many nodes get a line each; beyond that, only nodes that are not ready are named
+# Up to this many nodes get a line each. In a larger cluster, only the nodes that are not ready are named.
+MAX_ROWS = 16
 _MAX_NAMES = 5
-_LINES_BESIDE_TABLE = 8  # the lines of the terminal that the rest of the screen needs
+_LINES_BESIDE_TABLE = 8  # terminal lines that are reserved for everything except the node table
 _STATE_STYLES = {"ready": GOOD, "away": BAD}
 
 
 def reporter(
     console: Console, *, quiet: bool = False, groups: bool = False, clock: Clock = time.monotonic
 ) -> RunReporter:
-    """Return the right reporter for the stderr `console`. `groups` folds each phase in GitHub Actions."""
+    """Return the right reporter for the stderr `console`.
+
+    With `groups`, each phase becomes a collapsible group if the process runs under GitHub Actions.
+    """
     if quiet:
         return RunReporter(clock)
     folds_phases = groups and words.on_github()
@@ -48,12 +52,15 @@ def reporter(
 
 
 def can_redraw(console: Console) -> bool:
-    """Return whether the console is a real terminal that can move its cursor. FORCE_COLOR is not enough."""
+    """Return whether the console is a real terminal that can move its cursor.
+
+    Setting FORCE_COLOR does not make a console count as a real terminal.
+    """
     return console.is_interactive and console.file.isatty()
 
 
 class LiveReporter(RunReporter):
-    """A few lines that are redrawn in place, and erased when the run ends. Warnings remain."""
+    """Shows a few lines that are redrawn in place and erased when the run ends. Warnings are not erased."""
 
     def __init__(self, console: Console, clock: Clock) -> None:
         super().__init__(clock)
@@ -73,7 +80,8 @@ class LiveReporter(RunReporter):
             if self.live is not None:
                 self.live.stop()
             page = Page(self._console)
-            # A failed run reports how much it moved in its result, but an interrupted run has no result.
+            # If the run was interrupted, print how many slots it moved, because it has no result to print.
+            # A run that failed reports that number in its result.
             progress = self.speed.last
             _, error, _ = exc
             interrupted = error is not None and not isinstance(error, ClusterbootError)
@@ -106,16 +114,17 @@ class LiveReporter(RunReporter):
         title = Progress(spinner, phase_name, elapsed, console=console, get_time=self.clock)
         title_task = title.add_task("", total=None)
 
-        # Two bars for a cluster that is forming: its links and its ready nodes.
+        # Two bars for a cluster that is forming: one counts the links, and the other counts the ready nodes.
         label = TextColumn("  {task.description}")
         counts = MofNCompleteColumn(" of ")
-        # rich's default pink looks like an error, and on a light terminal its dark track looks full.
+        # Override rich's default colors. Its pink looks like an error, and on a light terminal its dark
+        # track makes an empty bar look full.
         bar = BarColumn(style="grey50", complete_style="cyan", finished_style=GOOD, pulse_style="cyan")
         cluster_bars = Progress(label, bar, counts, console=console, get_time=self.clock)
         links_task = cluster_bars.add_task("links")
         nodes_task = cluster_bars.add_task("nodes")
 
-        # One bar that replaces them while slots or keys move.
+        # While slots or keys move, this bar replaces the two bars above.
         move_counts = TextColumn("{task.completed:,} of {task.total:,}")
         move_bar = Progress(label, bar, move_counts, console=console, get_time=self.clock)
         move_task = move_bar.add_task("")
@@ -123,7 +132,8 @@ class LiveReporter(RunReporter):
         def draw() -> Page:
             page = Page(console)
             if self._finished:
-                page.line()  # end on one empty line, because rich cannot erase lines that have scrolled away
+                # The last frame is one empty line, because rich cannot erase lines that have scrolled away.
+                page.line()
                 return page
             safe_title = page.text(self.title()).plain
             title.update(title_task, description=safe_title)
@@ -164,24 +174,26 @@ def _add_nodes(page: Page, run: RunReporter, *, is_moving: bool) -> None:
         if run.away:
             page.line((f"  not answering: {join_names(run.away, _MAX_NAMES)}", WARN), hang=4)
         return
-    healths = {name: None if name in run.away else verdict.nodes.get(name) for name in target.places}
-    states = words.node_states(healths)
+    health_by_name = {name: None if name in run.away else verdict.nodes.get(name) for name in target.places}
+    state_by_name = words.node_states(health_by_name)
     max_rows = min(MAX_ROWS, page.console.height - _LINES_BESIDE_TABLE)
-    # While slots move, only nodes that are not ready are of interest.
-    if not is_moving and len(states) <= max_rows:
-        peer_count = len(states) - 1
-        sees_cells = [_sees_cell(name, health, peer_count) for name, health in healths.items()]
-        state_cells: list[Part] = [(state, _STATE_STYLES.get(state, WARN)) for state in states.values()]
+    # While slots or keys move, skip the table, because only the nodes that are not ready are of interest.
+    if not is_moving and len(state_by_name) <= max_rows:
+        peer_count = len(state_by_name) - 1
+        sees_cells = [_sees_cell(name, health, peer_count) for name, health in health_by_name.items()]
+        state_cells: list[Part] = [
+            (state, _STATE_STYLES.get(state, WARN)) for state in state_by_name.values()
+        ]
         page.line()
         page.table(
-            Column("", [sanitize(name) for name in states], min_width=16),
+            Column("", [sanitize(name) for name in state_by_name], min_width=16),
             Column("", [place.role for place in target.places.values()], drop_rank=OPTIONAL),
             Column("", sees_cells, drop_rank=1),
             Column("", state_cells),
         )
         return
     names_by_state: dict[str, list[str]] = {}
-    for name, state in states.items():
+    for name, state in state_by_name.items():
         if state != "ready":
             names_by_state.setdefault(state, []).append(name)
     for state, names in names_by_state.items():
@@ -203,51 +215,54 @@ def watch(
     clock: Clock = time.monotonic,
     time_of_day: Callable[[], str] = lambda: time.strftime("%H:%M:%S"),
 ) -> Iterator[Callable[[StatusResult], None]]:
-    """Yield a function that shows a status. A terminal is redrawn in place; elsewhere, changes are printed.
+    """Yield a function that shows a status.
+
+    On a terminal, the status is redrawn in place. Elsewhere, the status is printed each time it changes.
 
     Both forms start with the time of the last poll. A terminal also shows `interval`, the seconds between
-    polls, and the age of the last poll if the next one is late.
+    polls. If the next poll is late, a terminal shows the age of the last poll too.
     """
     # `show` updates these after each poll, and `draw` reads them for each frame.
     status_page = Page(console)
-    look_time = clock()
-    look_time_of_day = ""  # until the first poll has finished
-    printed_state = ""  # until a status has been printed; used only without a live screen
+    poll_time = clock()
+    poll_time_of_day = ""  # empty until the first poll has finished
+    printed_text = ""  # empty until a status has been printed; used only without a live screen
 
     def draw() -> Page:
         page = Page(console)
-        age_seconds = int(clock() - look_time)
+        age_seconds = int(clock() - poll_time)
         age = duration(age_seconds)
         is_late = age_seconds > interval + 1
-        is_first_poll = not look_time_of_day
+        is_first_poll = not poll_time_of_day
         if is_first_poll:
             check_note = f"first check running for {age}"
         elif is_late:
-            check_note = f"last check {look_time_of_day}, {age} ago"
+            check_note = f"last check {poll_time_of_day}, {age} ago"
         else:
-            check_note = f"last check {look_time_of_day}"
+            check_note = f"last check {poll_time_of_day}"
         page.line((f"every {duration(interval)}, {check_note}", DIM))
         page.parts += status_page.parts
         return page
 
     def show(result: StatusResult) -> None:
-        nonlocal status_page, look_time, look_time_of_day, printed_state
+        nonlocal status_page, poll_time, poll_time_of_day, printed_text
         page = Page(console)
         text.status(page, result, watched=True)
         now = clock()
         now_time_of_day = time_of_day()
-        # Replace the page and its time as a whole, because rich's thread may draw a frame at any time.
+        # Replace the page and its time only once both are complete, because rich's thread may draw a frame
+        # at any moment.
         status_page = page
-        look_time = now
-        look_time_of_day = now_time_of_day
+        poll_time = now
+        poll_time_of_day = now_time_of_day
         if live is None:
-            state = _text_without_activity(console, result)
-            if state != printed_state:
-                if printed_state:
+            status_text = _text_without_activity(console, result)
+            if status_text != printed_text:
+                if printed_text:
                     console.print()  # an empty line after the previous status
-                console.print(look_time_of_day)
+                console.print(poll_time_of_day)
                 status_page.print()
-            printed_state = state
+            printed_text = status_text
 
     live = _start_live(console, draw, transient=False) if can_redraw(console) else None
     try:
@@ -258,7 +273,10 @@ def watch(
 
 
 def _text_without_activity(console: Console, result: StatusResult) -> str:
-    """Return a status as text for detecting changes. It names slow nodes, but omits ops/s and latencies."""
+    """Return a status as text that can be compared with an earlier status to detect a change.
+
+    The text names the slow nodes, but omits ops/s and latencies.
+    """
     page = Page(console)
     text.status(page, result)
     slow_nodes = [warning.node or "" for warning in words.slow_node_warnings(result.warnings)]
@@ -293,7 +311,8 @@ def _start_live(console: Console, draw: Callable[[], Page], *, transient: bool) 
                 return
 
         def _erase_wrapped_rows(self, old_width: int) -> None:
-            # Narrowing the window wraps what was drawn, and rich does not know about those rows.
+            # When the window narrows, the terminal wraps the lines that were drawn. Erase the extra rows
+            # here, because rich does not know about them.
             extra_rows = 0
             for line in self.page.drawn_lines:
                 length = sum(segment.cell_length for segment in line)

@@ -28,16 +28,17 @@ WARN = "yellow"
 DIM = "dim"
 HEADING = "bold"
 
-OPTIONAL = 10  # in a table that is too wide, columns from this `drop_rank` up go before others shrink
+# If a table is too wide, columns with at least this `drop_rank` are dropped before any column shrinks.
+OPTIONAL = 10
 _UNLIMITED_WIDTH = 10**9
 _COLUMN_GAP = 2
 # Quoted text is meant to be typed, so it must not wrap.
 _QUOTED_TEXT = re.compile(r"(?<!\w)'[^']+'(?!\w)")
-# Replaces the spaces in such text during wrapping.
+# During wrapping, this character replaces the spaces in text that must stay on one line.
 _NO_BREAK_SPACE = "\ue000"
 _COMMAND_NAME = r"(?:clusterboot|\w+-cli|chmod|[A-Z]{3,})"
 _QUOTED_ARGUMENT = r" '[^']*'"
-# A command and its arguments in quotes. An argument may have quotes of its own: 'chmod +x 'my file''.
+# Matches a command line in quotes. An argument may have quotes of its own: 'chmod +x 'my file''.
 _COMMAND_IN_QUOTES = rf"(?<!\w)'{_COMMAND_NAME}(?= )(?:{_QUOTED_ARGUMENT}|[^'])*+'"
 _AFTER_COLON_OR_RUN = r"(?:(?<=: )|(?<=, run ))"
 _OWN_COMMAND_AT_END = (
@@ -69,12 +70,14 @@ _TO_ASCII = str.maketrans(
 def console(*, stderr: bool = False, no_color: bool = False, append_only: bool = False) -> Console:
     """Return a console for stdout or stderr. With `append_only`, it never redraws lines.
 
-    `no_color` and NO_COLOR (https://no-color.org) also turn off bold. The words alone carry the meaning.
+    `no_color` and NO_COLOR (https://no-color.org) turn off bold as well as color. No meaning is lost, because
+    the output never relies on style alone.
     """
     plain = no_color or bool(os.environ.get("NO_COLOR"))
     stream = sys.stderr if stderr else sys.stdout
     return Console(
-        # Without a file, rich looks up the stream on every print.
+        # Pass a file only if the stream must be wrapped. Without a file, rich looks up the current stdout or
+        # stderr on every print.
         file=cast("IO[str]", CiSafeStream(stream)) if under_ci_runner() else None,
         stderr=stderr,
         force_interactive=False if append_only else None,
@@ -96,7 +99,7 @@ def confirm(console: Console, question: str) -> bool:
             return super().process_response(answer)
 
     try:
-        # rich would read a plain string as markup, and drop the host of [fd00::1]:6379.
+        # Pass a `Text`, because rich would read a plain string as markup and drop the host of [fd00::1]:6379.
         prompt = Text(Page(console).text(question).plain)
         return YesOrNo.ask(prompt, console=console, default=False)
     except (EOFError, Interrupted) as error:
@@ -110,7 +113,7 @@ class Column(NamedTuple):
     """A table column. If the table is too wide, columns with a `drop_rank` are dropped, highest rank first.
 
     A column of rank 0 is never dropped. If `min_width` is set, the column may shrink to that width, and its
-    cells are shortened in the middle.
+    cells are shortened in the middle. `right` aligns the cells to the right.
     """
 
     title: str
@@ -133,7 +136,7 @@ class Page:
         self._ascii = console.options.ascii_only
 
     def line(self, *parts: Part, hang: int | None = 2) -> None:
-        """Add a paragraph whose continuation lines are indented by `hang`. With None, it never wraps."""
+        """Add a paragraph whose continuation lines are indented by `hang`. If `hang` is None, never wrap."""
         self.parts.append(_Paragraph(self.text(*parts), hang))
 
     def start_details(self) -> None:
@@ -171,7 +174,7 @@ class Page:
                 style = ""
             else:
                 shown, style = part
-            # Callers clean and truncate external text. This escapes anything that they missed.
+            # Callers sanitize and truncate external text. Escape it again in case a caller missed something.
             shown = escape(shown)
             if self._ascii:
                 encoding = self.console.encoding
@@ -183,8 +186,8 @@ class Page:
     def print(self) -> None:
         """Write the whole page in one call.
 
-        If a page with a headline is taller than the terminal, the summary moves below the details so that it
-        stays visible. If the summary alone is too tall, its first line is repeated at the end.
+        If a page with a headline is taller than the terminal, the summary is printed below the details, where
+        it stays visible. If the summary alone is too tall, its first line is repeated at the end.
         """
         has_details = self._details_start > 0
         summary_end = self._details_start if has_details else len(self.parts)
@@ -207,7 +210,7 @@ class Page:
         """Return whether the first line will have scrolled off by the time the shell shows its prompt."""
         width, height = self.console.size
         lines = self._render(self.console.options, parts)
-        # The terminal wraps lines that are too long.
+        # A line that is too long takes several rows, because the terminal wraps it.
         rows = 0
         for line in lines:
             rows += max(1, math.ceil(Segment.get_line_length(line) / width))
@@ -222,7 +225,7 @@ class Page:
             options = options.update(width=_UNLIMITED_WIDTH)
         segments = self.console.render(Group(*parts), options)
         lines = list(Segment.split_lines(segments))
-        if self._ascii:  # rich adds an ellipsis of its own
+        if self._ascii:  # convert to ASCII again, because rich may have added an ellipsis of its own
             return [_ascii_line(line) for line in lines]
         return lines
 
@@ -265,7 +268,7 @@ class _Paragraph(NamedTuple):
         text = self.text.copy()
         text.plain = _COMMAND.sub(protect_command, text.plain)
         text.plain = _QUOTED_TEXT.sub(protect_quoted_text, text.plain)
-        # Wrap twice, because only the first line has the full width.
+        # Wrap the first line and the rest separately, because only the first line has the full width.
         first = text.wrap(console, options.max_width)[0]
         remainder = text.plain[len(first) :].lstrip(" ")
         remainder_start = len(text) - len(remainder)
@@ -340,7 +343,7 @@ class _Table(NamedTuple):
         return shown
 
     def _narrowed_widths(self, shown: Sequence[_FilledColumn], max_width: int) -> list[int]:
-        """Return the widths of the columns, narrowed toward `max_width` as far as they allow."""
+        """Return the column widths, reduced until the table fits `max_width` or no column can shrink."""
         widths = [filled.width for filled in shown]
         min_widths = [filled.min_width for filled in shown]
         excess = self._total_width(widths) - max_width

@@ -20,8 +20,8 @@ from clusterboot.render.page import DIM, GOOD, HEADING, OPTIONAL, Column, Page, 
 from clusterboot.render.words import format_size, join_names, large_count, sanitize
 
 MAX_STEPS = 6  # steps shown per kind in a large cluster's plan
-_MAX_LEAVING = 10  # retiring nodes shown by name
-_MAX_NAMED = 4  # nodes named per FORGET; beyond that, only their number is shown
+_MAX_LEAVING = 10  # the most retiring nodes that are shown by name
+_MAX_NAMED = 4  # if more nodes than this forget a node, their number is shown instead of their names
 _EPOCH_NOTE = " (version numbers: the higher one wins a disputed slot)"
 
 
@@ -52,7 +52,7 @@ def plan(page: Page, result: ValidateResult) -> None:
 
 
 def _format_shares(slot_counts: Sequence[int]) -> str:
-    """Return the slot count of the primaries that get slots: "546 to 547 slots (3.3%) per primary"."""
+    """Return the slots per primary, ignoring primaries with none: "546 to 547 slots (3.3%) per primary"."""
     owned = [count for count in slot_counts if count > 0]
     fewest = min(owned, default=0)
     most = max(owned, default=0)
@@ -67,7 +67,7 @@ def _format_range(low: str, high: str) -> str:
 
 
 def validated(page: Page, result: ValidateResult, file: str) -> None:
-    """Add a line saying that a topology file is valid, with its plan for fresh nodes."""
+    """Add a line that says that a topology file is valid and summarizes its plan for fresh nodes."""
     page.line((sanitize(file), HEADING), (" is valid", GOOD), f": {plan_summary(result)}")
 
 
@@ -120,7 +120,7 @@ def _add_rows(page: Page, steps: Sequence[Step], limit: int) -> None:
 
 
 def _fits(page: Page, columns: Iterable[Sequence[str]]) -> bool:
-    """Return whether these columns fit in a table without truncation, which would make names look alike."""
+    """Return whether these columns fit in a table at full width. Truncated names could look alike."""
     indent = 4
     gap = 2
     widths = []
@@ -172,7 +172,10 @@ def _add_meets(page: Page, meets: Sequence[Meet], limit: int) -> None:
 
 
 def _end_of_chain(meets: Sequence[Meet], start: int) -> int:
-    """Return the index of the first MEET after `start` that is not sent by the previous MEET's peer."""
+    """Return the index just past the chain that begins at `start`.
+
+    In a chain, each MEET is sent by the peer of the previous MEET.
+    """
     end = start + 1
     while end < len(meets) and meets[end].node == meets[end - 1].peer:
         end += 1
@@ -180,7 +183,7 @@ def _end_of_chain(meets: Sequence[Meet], start: int) -> int:
 
 
 def _end_of_star(meets: Sequence[Meet], start: int) -> int:
-    """Return the index of the first MEET after `start` that another node sends."""
+    """Return the index just past the star that begins at `start`. In a star, one node sends every MEET."""
     end = start + 1
     while end < len(meets) and meets[end].node == meets[start].node:
         end += 1
@@ -205,7 +208,10 @@ def _add_chain_or_star(page: Page, meets: Sequence[Meet], limit: int, *, chained
 
 
 def _format_peer(meet: Meet) -> str:
-    """Return a MEET's peer, with its address and bus port unless its name already shows them."""
+    """Return the name and address of a MEET's peer. The address is omitted if it equals the name.
+
+    A bus port is shown whenever the MEET has one.
+    """
     bus = f"@{meet.bus_port}" if meet.bus_port is not None else ""
     address = str(Endpoint(meet.host, meet.port))
     if address == meet.peer:
@@ -214,7 +220,10 @@ def _format_peer(meet: Meet) -> str:
 
 
 def _add_moves(page: Page, planned: Sequence[MoveSlots], moves: Sequence[PlannedMove], limit: int) -> None:
-    """Add the first `limit` moves. They come from `moves` if given; `planned` has no key counts."""
+    """Add the first `limit` moves.
+
+    The moves come from `moves`, which has key counts. If `moves` is empty, they come from `planned`.
+    """
     steps = [move.step for move in moves] if moves else planned
     slots = sum(len(step.slots) for step in steps)
     contents = large_count(slots, "slot")
@@ -232,7 +241,7 @@ def _add_moves(page: Page, planned: Sequence[MoveSlots], moves: Sequence[Planned
 
 
 def _add_move_rows(page: Page, steps: Sequence[MoveSlots], moves: Sequence[PlannedMove]) -> None:
-    """Add the steps as a table, or as two lines each if that is too wide. `moves` may be empty."""
+    """Add the steps as a table. If the table is too wide, each step gets two lines. `moves` may be empty."""
     cells_by_title = {
         "from": [sanitize(step.node) for step in steps],
         "to": [sanitize(step.peer) for step in steps],
@@ -260,11 +269,11 @@ def _add_move_rows(page: Page, steps: Sequence[MoveSlots], moves: Sequence[Plann
 
 def _add_forgets(page: Page, steps: Sequence[Forget], limit: int) -> None:
     """Add a line for each forgotten node, with the names or the number of the nodes that forget it."""
-    forgotten_by = group_pairs((step.peer, step.node) for step in steps)
-    for peer, nodes in list(forgotten_by.items())[:limit]:
+    nodes_by_peer = group_pairs((step.peer, step.node) for step in steps)
+    for peer, nodes in list(nodes_by_peer.items())[:limit]:
         if len(nodes) <= _MAX_NAMED:
             names_or_count = join_names(nodes, _MAX_NAMED)
         else:
             names_or_count = count_of(len(nodes), "node")
         page.line(f"    {sanitize(words.node_label(peer))} on {names_or_count}", hang=6)
-    _add_omitted_count(page, len(forgotten_by), limit)
+    _add_omitted_count(page, len(nodes_by_peer), limit)

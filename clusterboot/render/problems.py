@@ -1,7 +1,7 @@
 """Problems as text: `error: sentence [code]` with its hint below, or `file:line:col: sentence [code]`.
 
-A file that cannot be read at all has no line number, so its form is `error: file: sentence`. Names are never
-truncated, because the reader of an error has to find the node.
+If a file cannot be read at all, the problem has no line number, and its form is `error: file: sentence`.
+Names are never truncated, because the reader of an error has to find the node.
 """
 
 from __future__ import annotations
@@ -29,8 +29,8 @@ from clusterboot.render.words import (
 )
 
 MAX_PER_CODE = 10  # problems shown per code; a network failure produces hundreds
-_MAX_LINES = 30  # per message
-_NAME_LINES = 4  # for the names of the other nodes that have a problem
+_MAX_LINES = 30  # the most lines that are shown of one message
+_NAME_LINES = 4  # terminal lines for listing the other nodes that have the same problem
 _TYPICAL_NAME_WIDTH = 20
 # `explain` wraps at the width of a man page, because a pager would break longer lines in mid-word.
 _EXPLAIN_WIDTH = 80
@@ -51,14 +51,14 @@ def print_errors(console: Console, problems: Sequence[Problem], *, quiet: bool =
     add(page, problems, ERROR)
     if not quiet:
         _add_explain_hint(page, problems)
-    # A timeout is the headline, and all other problems are its reasons.
+    # If the first problem is a timeout, it serves as the headline. The other problems are its reasons.
     if problems and problems[0].code == "out-of-time":
         page.has_headline = True
     page.print()
 
 
 def print_warnings(console: Console, problems: Sequence[Problem]) -> None:
-    """Print warnings; those that need no action share one line."""
+    """Print warnings. The warnings that need no action are summarized on one line."""
     page = Page(console)
     warnings = [problem for problem in problems if not is_note(problem)]
     notes = [problem for problem in problems if is_note(problem) and not is_routine(problem)]
@@ -72,26 +72,26 @@ def print_warnings(console: Console, problems: Sequence[Problem]) -> None:
 def add(page: Page, problems: Sequence[Problem], label: Part) -> None:
     """Add problems to a page, each after `label` and with its hint below it.
 
-    Problems that differ only in their node are shown once. Only the first `MAX_PER_CODE` such groups with the
-    same code are shown, followed by a count of the rest. Problems in a file are always shown. If consecutive
-    problems have the same hint and code, the hint and code are printed only once. A list of reasons ends with
-    the `explain` command.
+    Problems that differ only in their node form a group, which is shown once. For each code, only the first
+    `MAX_PER_CODE` groups are shown, followed by a count of the rest. Problems in a file are always shown. If
+    consecutive problems have the same hint and code, the hint and code are printed only once. If `label` is
+    `REASON`, the list may end with a pointer to `clusterboot explain`.
     """
     margin = "    " if label == REASON else "  "
     if page.console.is_terminal:
         room_for_names = _NAME_LINES * page.console.width
         max_names = room_for_names // _TYPICAL_NAME_WIDTH
     else:
-        max_names = len(problems)  # a log gets all, so that a search finds any node's problem
+        max_names = len(problems)  # a log lists every name, so that a search finds any node's problem
     shown = list(_first_of_each_code(group_problems(problems)))
     for index, (group, omitted_count) in enumerate(shown):
         problem = group.problem
         first_line, *other_lines = _safe_lines(problem.message)
-        # These stay empty unless another group comes right after this one.
+        # `next_code` and `next_hint` stay empty unless another group comes right after this one.
         next_code = ""
         next_hint = ""
         is_last = index == len(shown) - 1
-        # If groups were omitted, their count comes next.
+        # If groups were omitted after this one, the line that counts them comes next instead of a group.
         is_followed_by_group = not is_last and omitted_count == 0
         if is_followed_by_group:
             next_group, _ = shown[index + 1]
@@ -124,12 +124,12 @@ def _add_hint(page: Page, hint: str, margin: str) -> None:
         if _NUMBERED_STEP.match(line):
             hang = len(margin) + len("  1. ")
         else:
-            hang = None  # users paste commands, so these must never wrap
+            hang = None  # the line may be a command that users paste, so it must never wrap
         page.line(f"{margin}  ", sanitize(line, MAX_HINT), hang=hang)
 
 
 def _add_explain_hint(page: Page, problems: Sequence[Problem]) -> None:
-    """Add the command that explains the first problem. Usage errors and warnings do not need it."""
+    """Add the `explain` command for the first problem that needs it. Usage errors and warnings never do."""
     for problem in problems:
         if problem.exit in _EXPLAINED_EXITS and problem.code not in _SELF_EXPLANATORY:
             page.line((f"  more: clusterboot explain {problem.code}", DIM))
@@ -164,7 +164,7 @@ def add_codes(page: Page, entries: Sequence[Entry]) -> None:
 
 
 def _add_wrapped(page: Page, text: str, style: str = "", margin: str = "", hanging_indent: str = "") -> None:
-    """Add a wrapped paragraph. A `Page` on its own wraps only on a terminal."""
+    """Add a paragraph that is wrapped on any stream. `Page.line` would wrap it only on a terminal."""
     if list_marker := re.match(r"- |\d+\. ", text):
         hanging_indent = " " * list_marker.end()
     width = min(page.console.width, _EXPLAIN_WIDTH)
@@ -185,12 +185,12 @@ def _message_prefix(problem: Problem, label: Part) -> list[Part]:
     where: Part = (f"{location}:", HEADING)
     if location.line is None:
         return [label, " ", where, " "]
-    # A warning keeps its label.
+    # After a location with a line number, "error:" is omitted. Other labels, such as "warning:", are kept.
     return [where, " "] if label == ERROR else [where, " ", label, " "]
 
 
 def _safe_lines(message: str) -> list[str]:
-    """Return a message as safe lines. It may include the tail of a server log."""
+    """Return a message as safe lines. A message may have many lines if it quotes the tail of a server log."""
     lines = message.strip("\n").split("\n")
     if len(lines) > _MAX_LINES:
         kept = lines[: _MAX_LINES - 1]
@@ -200,15 +200,16 @@ def _safe_lines(message: str) -> list[str]:
 
 def _first_of_each_code(groups: Sequence[Group]) -> Iterator[tuple[Group, int]]:
     """Yield the groups to show, each with the number of similar groups omitted after it."""
-    totals = Counter(group.problem.code for group in groups if group.problem.location is None)
-    seen: Counter[str] = Counter()
+    total_by_code = Counter(group.problem.code for group in groups if group.problem.location is None)
+    shown_by_code: Counter[str] = Counter()
     for group in groups:
         code = group.problem.code
-        excess = totals[code] - MAX_PER_CODE
+        excess = total_by_code[code] - MAX_PER_CODE
         is_in_file = group.problem.location is not None
-        if is_in_file or excess <= 1:  # a note about one group would take as much room as the group
+        # Never omit just one group, because a note about it would take as much room as the group itself.
+        if is_in_file or excess <= 1:
             yield group, 0
-        elif seen[code] < MAX_PER_CODE:
-            seen[code] += 1
-            is_last_shown = seen[code] == MAX_PER_CODE
+        elif shown_by_code[code] < MAX_PER_CODE:
+            shown_by_code[code] += 1
+            is_last_shown = shown_by_code[code] == MAX_PER_CODE
             yield group, (excess if is_last_shown else 0)

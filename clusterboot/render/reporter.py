@@ -30,7 +30,7 @@ from clusterboot.render.words import format_seconds, format_size, join_names, sa
 if TYPE_CHECKING:
     from clusterboot.wire.traffic import Exchange
 
-# The rate is measured over this many recent seconds, because a move adapts its pace to the nodes' capacity.
+# The rate covers only this many recent seconds, because a move keeps adapting its pace to the nodes.
 _RATE_WINDOW_SECONDS = 30.0
 # A rate measured over fewer seconds than this is meaningless.
 _MIN_RATE_SECONDS = 0.5
@@ -45,7 +45,10 @@ class Speed(NamedTuple):
     events: tuple[MoveProgress | CopyProgress, ...] = ()
 
     def with_event(self, event: MoveProgress | CopyProgress) -> Speed:
-        """Return the speed with `event` added. If its time is before the last event's, a new move begins."""
+        """Return the speed with `event` added.
+
+        If `event` has an earlier time than the last event, a new move has begun. The old events are dropped.
+        """
         if self.events and event.seconds < self.events[-1].seconds:
             return Speed((event,))
         window_start = event.seconds - _RATE_WINDOW_SECONDS
@@ -81,11 +84,11 @@ class Speed(NamedTuple):
         last = self.last
         if last is None:
             return None
-        left = {"keys": last.total_keys - last.keys}
+        left_by_field = {"keys": last.total_keys - last.keys}
         if isinstance(last, MoveProgress):
-            left["slots"] = last.total_slots - last.slots
+            left_by_field["slots"] = last.total_slots - last.slots
         estimates = []
-        for field, amount in left.items():
+        for field, amount in left_by_field.items():
             rate = self.rate(field)
             if amount > 0 and rate > 0:
                 estimates.append(amount / rate)
@@ -150,17 +153,17 @@ _PHASE_LABELS: dict[PhaseName, str] = {
 # In these phases, each change of the detail begins a new stage.
 _STAGED_PHASES = frozenset({"move", "retire", "roll", "check", "follow"})
 
-# The exceptions that a closed pipe or stream raises. rich turns a broken pipe into SystemExit, which must not
-# stop a run that still has timers to revert.
+# The exceptions that writing to a closed pipe or stream raises. SystemExit is included because rich turns a
+# broken pipe into SystemExit. A closed stream must not stop a run that still has timers to revert.
 CLOSED_STREAM_ERRORS = (OSError, ValueError, SystemExit)
 
 
 class RunReporter:
     """A `Reporter` that shows nothing, and the base class of reporters that do.
 
-    It is a context manager, so that a screen is always cleaned up. `warnings` holds the warnings. Times are
-    seconds, as returned by `clock`. Attributes are replaced rather than mutated, so that another thread can
-    read them.
+    It is a context manager, so that a screen is always cleaned up. `warnings` collects the run's warnings.
+    Times are seconds, as returned by `clock`. Except for the lists, attributes are replaced rather than
+    mutated, so that another thread can read them.
     """
 
     def __init__(self, clock: Clock) -> None:
@@ -168,7 +171,7 @@ class RunReporter:
         self.phase: Phase | None = None
         self.target: Placement | None = None
         self.verdict: Verdict | None = None
-        self.ready_count = 0  # of nodes
+        self.ready_count = 0  # the number of nodes that were ready at the last poll
         self.peak_ready_count = 0
         self.away: tuple[str, ...] = ()
         self.note = ""
@@ -177,7 +180,7 @@ class RunReporter:
         self._unshown_warnings: list[Problem] = []
         self._has_looked_in_phase = False
         self.speed = Speed()
-        self.following = ""  # the progress line of a migration that follows its source's writes, if any
+        self.following = ""  # the progress line of a migration, once it follows the source's writes
         self._is_paused = False
         self._steps_done: list[events.StepDone] = []
 
@@ -188,7 +191,7 @@ class RunReporter:
         self._flush_warnings()
 
     def __call__(self, event: Event, /) -> None:
-        """Handle one event, quickly and without raising. Repeating the current phase updates its detail."""
+        """Handle one event, quickly and without raising. A repeated `Phase` event updates the detail."""
         match event:
             case Phase():
                 if self.is_new_phase(event):
@@ -219,14 +222,14 @@ class RunReporter:
 
     @contextmanager
     def paused(self) -> Iterator[None]:
-        """Show no progress during the block, which may use the terminal."""
+        """Show no progress during the block, so that the block can use the terminal."""
         self._flush_warnings()
         self._is_paused = True
         yield
         self._is_paused = False
 
     def is_new_phase(self, event: Event) -> bool:
-        """Return whether an event begins a new phase. Each stage of `--rebalance` counts as a phase."""
+        """Return whether an event begins a new phase. In `_STAGED_PHASES`, each stage counts as a phase."""
         if not isinstance(event, Phase):
             return False
         if self.phase is None or event.name != self.phase.name:
@@ -234,7 +237,10 @@ class RunReporter:
         return event.name in _STAGED_PHASES and event != self.phase
 
     def _add_warning(self, problem: Problem) -> None:
-        """Show a warning as soon as the run next waits, so that warnings found together can be grouped."""
+        """Record a warning and, unless it is routine, show it as soon as the run next waits.
+
+        The delay allows warnings that are found together to be grouped.
+        """
         self.warnings.append(problem)
         if words.is_routine(problem):
             return
@@ -263,7 +269,7 @@ class RunReporter:
         return f"{label}: {detail}" if detail else label
 
     def progress(self) -> str:
-        """Return what was done and seen in this phase, which may be empty."""
+        """Return a line on what was done and seen in this phase. The line may be empty."""
         parts = list(self.speed.progress_parts())
         parts += words.count_done(self._steps_done)
         if self.following:
@@ -312,12 +318,12 @@ class LogReporter(RunReporter):
         starts_phase = self.is_new_phase(event)
         if starts_phase:
             self._write_phase_end()
-        super().__call__(event)  # updates the state, so the old phase must be written before this
+        super().__call__(event)  # replaces the old phase's state, so that phase's end must be written first
         if starts_phase:
             self._write_command_if_grouping("group", self.title())
             self._write_line(self.title())
         elif isinstance(event, events.Planned):
-            # An empty plan says nothing yet, because measuring the slots may still lead to moves.
+            # Do not log an empty plan, because the run may still plan moves once it has measured the slots.
             if event.plan.steps:
                 self._write_line(f"plan: {words.count_steps(event.plan.steps)}")
         elif isinstance(event, events.Note):
@@ -348,7 +354,10 @@ class LogReporter(RunReporter):
             self._write_command_if_grouping("endgroup")
 
     def _write_command_if_grouping(self, name: str, message: str = "", **properties: object) -> None:
-        """Write a GitHub workflow command directly, because `words.CiSafeStream` would disable it."""
+        """Write a GitHub workflow command, if phases are shown as groups.
+
+        The command goes to the raw stream, because `words.CiSafeStream` would disable the command.
+        """
         if self._groups:
             from clusterboot.render import github
 
@@ -373,13 +382,16 @@ class LogReporter(RunReporter):
             page.print()
 
 
-# The most characters of a reply that --verbose shows when the output is not a terminal. --log records more.
+# --verbose shows at most this many characters of a reply, or fewer to fit a terminal. --log records more.
 MAX_REPLY_LENGTH = 1_000
 _LINE_ENDS = re.compile(r"[\r\n]+")
 
 
 def exchange_printer(console: Console) -> Callable[[Exchange], None]:
-    """Return a function that prints a command and its reply (--verbose). On a terminal, they fit one line."""
+    """Return a function that prints a command and its reply, for --verbose.
+
+    On a terminal, the command and the reply are truncated to fit on one line.
+    """
     page = Page(console)
     colors = ColorSystem.STANDARD if console.color_system else None
 
@@ -401,7 +413,8 @@ def exchange_printer(console: Console) -> Callable[[Exchange], None]:
         reply = escape(_LINE_ENDS.sub(" | ", multiline_reply))
         if console.is_terminal:
             available = max(12, console.width - cell_len(node + arrow))
-            # A short reply always stays visible.
+            # The command may take two thirds of the room, or more if the reply does not need the rest. So a
+            # short reply always stays visible.
             two_thirds = available * 2 // 3
             room_beside_reply = available - cell_len(reply)
             command_width = max(two_thirds, room_beside_reply)
@@ -409,7 +422,8 @@ def exchange_printer(console: Console) -> Callable[[Exchange], None]:
             reply = truncate(reply, available - cell_len(sent))
         style = console.get_style(WARN if exchange.failed else DIM)
         with suppress(*CLOSED_STREAM_ERRORS):
-            # This is ten times as fast as `console.print`, and a run may send thousands of commands.
+            # Write to the file directly. That is ten times as fast as `console.print`, and a run may send
+            # thousands of commands.
             line = style.render(node + sent + arrow + reply, color_system=colors)
             console.file.write(line + "\n")
             console.file.flush()

@@ -1,7 +1,8 @@
 """Turns a plan for fresh nodes into an equivalent POSIX shell script for redis-cli 6.2 and later.
 
-The script contains no passwords or node IDs. redis-cli exits with 0 when a server rejects a command, so every
-reply is checked. Text from the topology is quoted, or escaped to ASCII in comments, so it cannot become code.
+The script contains no passwords or node IDs. It checks every reply, because redis-cli exits with 0 even when
+a server rejects a command. Text from the topology cannot become code: the text is quoted in commands, and it
+is escaped to ASCII in comments.
 """
 
 from __future__ import annotations
@@ -91,11 +92,11 @@ def script(topology: Topology, plan: Plan, file: str | None = None) -> str:
 
 
 def _blocks(topology: Topology, plan: Plan, file: str | None) -> Iterator[str]:
-    functions = {node.name: f"node_{number}" for number, node in enumerate(topology.nodes, 1)}
-    all_nodes = list(functions.values())
+    function_by_node = {node.name: f"node_{number}" for number, node in enumerate(topology.nodes, 1)}
+    all_nodes = list(function_by_node.values())
     cluster_size = count_of(len(all_nodes), "node")
     has_slots = any(isinstance(step, AddSlots) for step in plan.steps)
-    replicas = [functions[step.node] for step in plan.steps if isinstance(step, Replicate)]
+    replicas = [function_by_node[step.node] for step in plan.steps if isinstance(step, Replicate)]
     passwords = _password_variables(topology)
     in_file = f" in {_comment_text(file)}" if file else ""
     work = words.count_steps(plan.steps) or "nothing to do"
@@ -107,12 +108,12 @@ set -eu"""
     if passwords:
         yield "\n".join(assignment for _, assignment in passwords.values())
     definitions = [
-        _node_function(node, functions[node.name], topology.tls, passwords) for node in topology.nodes
+        _node_function(node, function_by_node[node.name], topology.tls, passwords) for node in topology.nodes
     ]
     yield "\n".join((_NODES_COMMENT, *definitions))
-    yield _name_function(functions)
+    yield _name_function(function_by_node)
     default_timeout = max(60, len(all_nodes))
-    # In the shell function `deadline`, the second TIMEOUT is a placeholder for the default.
+    # The shell function `deadline` contains "TIMEOUT:-TIMEOUT". The second TIMEOUT stands for the default.
     yield _COMMON_FUNCTIONS.replace("TIMEOUT:-TIMEOUT", f"TIMEOUT:-{default_timeout}")
     if not all(is_ip_address(step.host) for step in plan.meets):
         yield _RESOLVE_FUNCTION
@@ -121,7 +122,7 @@ set -eu"""
     comment = "# Change nothing until every node has answered and is fresh."
     yield "\n".join((comment, _for_each_node(all_nodes, '    fresh "$node"')))
     for kind, heading in _HEADINGS.items():
-        commands = [_step_command(step, functions) for step in plan.steps if step.kind == kind]
+        commands = [_step_command(step, function_by_node) for step in plan.steps if step.kind == kind]
         if not commands:
             continue
         yield "\n".join((f"# {heading}", *commands))
@@ -133,10 +134,10 @@ set -eu"""
     yield f"echo {quote(outcome)}"
 
 
-def _name_function(functions: dict[str, str]) -> str:
-    """Return the shell function that prints the name of a node, given the node's own function."""
+def _name_function(function_by_node: dict[str, str]) -> str:
+    """Return the shell function `name`. Given the function of a node, it prints the name of that node."""
     lines = ["name() { # NODE: its name in the topology", '    case "$1" in']
-    for name, function in functions.items():
+    for name, function in function_by_node.items():
         lines.append(f"    {function}) printf %s {quote(_comment_text(name))} ;;")
     lines += ["    esac", "}"]
     return "\n".join(lines)
@@ -165,8 +166,8 @@ def _wait_until_ready(all_nodes: Sequence[str], replicas: Sequence[str]) -> str:
     return "\n".join((f"# Wait until every node serves clients{also}.", "deadline", *waits))
 
 
-def _step_command(step: Step, functions: dict[str, str]) -> str:
-    node = functions[step.node]
+def _step_command(step: Step, function_by_node: dict[str, str]) -> str:
+    node = function_by_node[step.node]
     match step:
         case SetEpoch():
             return f"must {node} CLUSTER SET-CONFIG-EPOCH {step.epoch}"
@@ -177,11 +178,12 @@ def _step_command(step: Step, functions: dict[str, str]) -> str:
             bus = "" if step.bus_port is None else f" {step.bus_port}"
             if is_ip_address(step.host):
                 return f"must {node} CLUSTER MEET {quote(step.host)} {step.port}{bus}"
-            # Resolve in an assignment, so that a failure stops the script. `set -e` ignores it in arguments.
+            # Resolve the host in an assignment, so that a failure stops the script. `set -e` would ignore a
+            # failure inside a command's arguments.
             resolve = f"ip=$(resolve {quote(step.host)})"
             return f'{resolve}\nmust {node} CLUSTER MEET "$ip" {step.port}{bus}'
         case Replicate():
-            return f'must {node} CLUSTER REPLICATE "$({functions[step.primary]} CLUSTER MYID)"'
+            return f'must {node} CLUSTER REPLICATE "$({function_by_node[step.primary]} CLUSTER MYID)"'
         case _:
             raise AssertionError(f"fresh nodes need no {step.kind}")
 
@@ -214,7 +216,7 @@ def connect_command(program: str, node: Node, tls: Tls | None, *, password: bool
 
 def _password_variables(topology: Topology) -> Passwords:
     passwords: Passwords = {}
-    unreadable_count = 0  # passwords that the script cannot read, so the user must set a variable for them
+    unreadable_count = 0  # passwords that the script cannot read; the user must set a variable for each
     for node in topology.nodes:
         if node.auth is None:
             continue
@@ -222,7 +224,7 @@ def _password_variables(topology: Topology) -> Passwords:
         has_password = source != Auth()
         if not has_password or source in passwords:
             continue
-        # This goes inside "${NAME:?…}", so it must not contain quotes, braces or expansions.
+        # The name goes inside "${NAME:?…}", so replace anything that could be a quote, brace or expansion.
         name = re.sub(r"[^A-Za-z0-9_.:,\[\] -]", "?", _comment_text(node.name))
         description = f"the password of {name}"
         comment = ""
