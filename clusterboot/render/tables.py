@@ -22,19 +22,19 @@ from clusterboot.topology import Topology
 
 MAX_NODES = 32  # the most nodes that get a row each; more would not fit on a screen
 _MAX_UNSEEN_NODES = 20
-_TOP_NODES = 3  # busiest and slowest nodes
+_TOP_NODES = 3  # how many nodes are listed as the busiest, and how many as the slowest
 _OPS = attrgetter("ops_per_second")
 _RESPONSE_TIME = attrgetter("response_seconds")
 _NAME_WIDTH = 16  # the minimum width of a name column
-_ROLE_WIDTH = 24  # enough for a primary with its share
-_SLOTS_WIDTH = 17  # longer lists of ranges are shown only on a wide terminal
+_ROLE_WIDTH = 24  # wide enough for the role "primary" and the node's share
+_SLOTS_WIDTH = 17  # on a narrow terminal, a longer list of ranges is replaced by a count
 _WIDE_TERMINAL = 120
 
 
 def _tree_order(primary_of: Mapping[str, str | None]) -> Iterator[tuple[str, str]]:
     """Yield each primary and then its replicas, as pairs of name and tree branch symbol.
 
-    A replica whose primary is not one of the listed primaries gets no branch.
+    A replica gets no branch symbol if `primary_of` does not list its primary as a primary.
     """
     replicas_of = group_pairs((primary, name) for name, primary in primary_of.items())
     # Primaries have no primary themselves, so they were grouped under None.
@@ -62,19 +62,19 @@ def version_suffix(rows: Sequence[NodeRow]) -> str:
 def add_node_table(
     page: Page, topology: Topology, rows: Sequence[NodeRow], slow: Set[str] | None = None
 ) -> None:
-    """Add a table of the nodes' current state. It shows versions only if they differ.
+    """Add a table of the nodes' current state. The table shows server versions only if they differ.
 
     If `slow` (the names of the slow nodes) is given, the table also shows each node's activity.
     """
-    by_name = {row.name: row for row in rows}
-    zones = {node.name: node.zone or "" for node in topology.nodes}
+    row_by_name = {row.name: row for row in rows}
+    zone_by_name = {node.name: node.zone or "" for node in topology.nodes}
     mesh_only = topology.slots == "none"
     order = list(_tree_order({row.name: row.primary for row in rows}))
-    shown = [by_name[name] for name, _ in order]
-    roles = [_role_cell(by_name[name], branch, topology) for name, branch in order]
+    shown = [row_by_name[name] for name, _ in order]
+    roles = [_role_cell(row_by_name[name], branch, topology) for name, branch in order]
     answering = [row for row in rows if row.id is not None]
     isolated = words.isolated_nodes({row.name: row.unseen for row in answering})
-    # `Page.table` omits a column that has no cells.
+    # The lists below stay empty if their column is not needed. `Page.table` omits a column without cells.
     versions = []
     known_versions = {row.version for row in rows if row.version}
     if len(known_versions) > 1:
@@ -106,11 +106,13 @@ def add_node_table(
         Column("memory", memory, drop_rank=3, right=True),
         Column("ops/s", operations, right=True),
         Column("response", responses, right=True),
-        # This column is dropped first. It rarely varies, and `add_link_matrix` shows any missing links.
+        # "sees" is dropped first. Its values rarely vary, and `add_link_matrix` shows any missing links.
         Column("sees", sees, drop_rank=OPTIONAL + 5, right=True),
         Column("state", [_state_cell(row, mesh_only, isolated) for row in shown]),
         Column("server", versions, drop_rank=2),
-        Column("zone", [(sanitize(zones.get(row.name, "")), DIM) for row in shown], drop_rank=OPTIONAL + 4),
+        Column(
+            "zone", [(sanitize(zone_by_name.get(row.name, "")), DIM) for row in shown], drop_rank=OPTIONAL + 4
+        ),
     )
 
 
@@ -129,7 +131,7 @@ def add_busiest_and_slowest(page: Page, rows: Sequence[NodeRow], slow: Set[str])
 
 
 def _ops_cell(row: NodeRow) -> str:
-    # A fixed width keeps the columns from jumping between looks.
+    # A fixed width keeps the columns from jumping between polls.
     return "" if row.ops_per_second is None else f"{row.ops_per_second:7,}"
 
 
@@ -141,7 +143,7 @@ def _response_cell(row: NodeRow, slow: Container[str]) -> Part:
 
 
 def _address_cell(row: NodeRow) -> str:
-    """Return the address if it differs from the name, and the IP address if the host is a hostname."""
+    """Return the node's address, unless it equals the name. If the host is a hostname, add the IP address."""
     address = sanitize(row.address) if row.address != row.name else ""
     if row.ip is None or row.ip in row.address:
         return address
@@ -170,7 +172,8 @@ def _sees_cell(row: NodeRow, other_count: int, isolated: Set[str]) -> Part:
     if row.id is None:  # the node does not answer
         return ""
     missed = set(row.unseen) - {row.name}
-    # If no node sees a certain node, only that node is at fault, so do not highlight the others' counts.
+    # Do not highlight the count if this node misses only isolated nodes. No other node sees those nodes
+    # either, so the fault lies with them.
     style = "" if missed.issubset(isolated) else BAD
     return (f"{other_count - len(missed)}/{other_count}", style)
 
@@ -187,7 +190,7 @@ def _state_cell(row: NodeRow, mesh_only: bool, isolated: Set[str]) -> Part:
 
 
 def _slots_cell(page: Page, slots: Slots) -> str:
-    """Return the ranges or, if they would crowd out other columns, their size: "5,461 in 4 ranges"."""
+    """Return the slot ranges. If they would crowd out other columns, return counts: "5,461 in 4 ranges"."""
     narrow = page.console.is_terminal and page.console.width < _WIDE_TERMINAL
     if narrow and len(slots.summary) > _SLOTS_WIDTH:
         return f"{len(slots):,} in {len(slots.ranges):,} ranges"
@@ -199,11 +202,12 @@ def add_placement(
 ) -> None:
     """Add a table of each node's role, slots, share and zone.
 
-    A share is a primary's part of all slots or, with `balanced`, of the keys, memory or load.
+    A share is a primary's part of all slots. With `balanced`, it is the primary's part of whatever is being
+    balanced: keys, memory or load.
     """
-    by_name = {node.name: node for node in topology.nodes}
+    node_by_name = {node.name: node for node in topology.nodes}
     order = list(_tree_order({name: place.primary for name, place in target.places.items()}))
-    nodes = [by_name[name] for name, _ in order]
+    nodes = [node_by_name[name] for name, _ in order]
     places = [target.places[name] for name, _ in order]
     addresses = [sanitize(node.address) if node.address != node.name else "" for node in nodes]
     roles = [] if topology.slots == "none" else [place.role for place in places]
@@ -252,26 +256,28 @@ def add_forecast(
         now_cells.append(now_text)
         after_style = DIM if now_text == after_text else HEADING
         after_cells.append((after_text, after_style))
-    addresses = {node.name: sanitize(node.address) for node in topology.nodes if node.address != node.name}
-    zones = {node.name: sanitize(node.zone or "") for node in topology.nodes}
+    address_by_name = {
+        node.name: sanitize(node.address) for node in topology.nodes if node.address != node.name
+    }
+    zone_by_name = {node.name: sanitize(node.zone or "") for node in topology.nodes}
     ranges = [_slots_cell(page, after[name].slots) if name in after else "" for name in names]
     measure = f" ({balanced.by})" if balanced else ""
     labels = [branch + sanitize(words.node_label(name)) for name, branch in order]
     page.line()
     page.table(
         Column("node", labels, min_width=_NAME_WIDTH),
-        Column("address", [addresses.get(name, "") for name in names], drop_rank=OPTIONAL + 2),
+        Column("address", [address_by_name.get(name, "") for name in names], drop_rank=OPTIONAL + 2),
         Column(f"now{measure}", now_cells, drop_rank=1, min_width=_ROLE_WIDTH),
         Column("after", after_cells),
         Column("slots after", ranges if forecast.slots_known else [], drop_rank=OPTIONAL + 1),
-        Column("zone", [(zones.get(name, ""), DIM) for name in names], drop_rank=OPTIONAL),
+        Column("zone", [(zone_by_name.get(name, ""), DIM) for name in names], drop_rank=OPTIONAL),
     )
     if omitted := total - len(order):
         page.line((f"  and {count_of(omitted, 'more node')}; -o json lists them all", DIM))
 
 
 def _in_changed_shards(forecast: Forecast) -> set[str]:
-    """Return all future members of the shards in which a node joins or changes roles."""
+    """Return the members, after the run, of each shard in which a node joins or changes roles."""
     shard_of = {name: place.primary or name for name, place in forecast.after.items()}
     changed_shards = set()
     for name, place in forecast.after.items():
@@ -285,12 +291,14 @@ def add_distribution(page: Page, topology: Topology, target: Placement) -> None:
     """Add the planned number of primaries and replicas per zone, or per host if there are no zones."""
     if any(node.zone is not None for node in topology.nodes):
         kind = "zone"
-        locations = {node.name: node.zone or "no zone" for node in topology.nodes}
+        location_by_name = {node.name: node.zone or "no zone" for node in topology.nodes}
     else:
         kind = "host"
-        locations = {node.name: node.host for node in topology.nodes}
-    roles_at = group_pairs((location, target.places[name].role) for name, location in locations.items())
-    shown = list(roles_at.items())
+        location_by_name = {node.name: node.host for node in topology.nodes}
+    roles_by_location = group_pairs(
+        (location, target.places[name].role) for name, location in location_by_name.items()
+    )
+    shown = list(roles_by_location.items())
     excess_rows = len(shown) - MAX_NODES
     is_shortened = excess_rows > 1  # a note about one row would take as much room as the row
     if is_shortened:
@@ -340,7 +348,10 @@ def add_slow_log(page: Page, reply: object) -> bool:
 
 
 def add_link_matrix(page: Page, rows: Sequence[NodeRow]) -> None:
-    """If any answering nodes do not see each other, add the link matrix (a list for a large cluster)."""
+    """Add a matrix of who sees whom, unless all answering nodes see each other.
+
+    A large cluster gets a list of the unseen nodes instead.
+    """
     answering = {row.name for row in rows if row.id is not None}
     missed_by_each_node = (set(row.unseen) - {row.name} for row in rows)
     all_see_each_other = all(answering.isdisjoint(missed) for missed in missed_by_each_node)
@@ -351,7 +362,8 @@ def add_link_matrix(page: Page, rows: Sequence[NodeRow]) -> None:
         _add_unseen_nodes(page, rows, answering)
         return
     page.line(("who sees whom", HEADING), ("  (row sees column: · seen, ✗ not seen, ? not answering)", DIM))
-    # Use one character per node if two do not fit, so that 32 nodes still fit in 40 columns.
+    # Columns normally have a gap between them. Omit the gaps if the terminal is too narrow, so that 32 nodes
+    # still fit in 40 characters.
     width_with_gaps = 8 + _NAME_WIDTH + 2 * len(rows)  # 8 for the row numbers and the margins
     is_too_wide = page.console.is_terminal and width_with_gaps > page.console.width
     gap = "" if is_too_wide else " "
@@ -387,17 +399,17 @@ def _link_cells(row: NodeRow, rows: Sequence[NodeRow], gap: str) -> Iterator[Par
 
 
 def _add_unseen_nodes(page: Page, rows: Sequence[NodeRow], answering: Set[str]) -> None:
-    """Add a line for each node that answers but is not seen, starting with those that most nodes miss."""
+    """Add a line for each answering node that other nodes do not see. The most-missed node comes first."""
     page.line(("nodes not seen", HEADING))
-    missed = [row for row in rows if row.name in answering and row.unseen_by]
-    missed.sort(key=lambda row: len(row.unseen_by), reverse=True)
+    unseen_rows = [row for row in rows if row.name in answering and row.unseen_by]
+    unseen_rows.sort(key=lambda row: len(row.unseen_by), reverse=True)
     other_count = len(answering) - 1
-    for row in missed[:_MAX_UNSEEN_NODES]:
+    for row in unseen_rows[:_MAX_UNSEEN_NODES]:
         is_missed_by_all = other_count > 1 and len(row.unseen_by) >= other_count
         if is_missed_by_all:
             others = f"all {len(row.unseen_by)} others"
         else:
             others = join_names(row.unseen_by, limit=4)
         page.line(f"  {sanitize(row.name)} is not seen by {others}", hang=4)
-    if omitted := missed[_MAX_UNSEEN_NODES:]:
+    if omitted := unseen_rows[_MAX_UNSEEN_NODES:]:
         page.line((f"  and {count_of(len(omitted), 'more node')}; -o json lists them all", DIM))

@@ -26,8 +26,10 @@ from clusterboot.resize.roll.restart_order import describe_step
 _SUCCESS = f"bold {GOOD}"
 _MAX_NAMES = 10
 _LINES_ABOVE_TABLE = 8  # lines above the first node in `status --watch`, including one warning
-_FEW_NODES = 6  # up to this many nodes, a list of the busiest and slowest would be as long as the full table
-_SLOW_RUN_SECONDS = 5.0  # seconds; if a run takes longer, the user will want to know why
+# In a cluster of up to this many nodes, the list of busiest and slowest nodes is not shown. It would be as
+# long as the full table.
+_FEW_NODES = 6
+_SLOW_RUN_SECONDS = 5.0  # if a run takes longer than this, the user will want to know why
 
 
 def init(page: Page, result: results.InitResult) -> None:
@@ -47,7 +49,11 @@ def _headline(*, ready: bool, mesh_only: bool, already: bool = False) -> Part:
 
 
 def up(page: Page, result: results.UpResult, *, verbose: bool = False, connect: str | None = None) -> None:
-    """Add what `up` did and the cluster's state. `connect`, the last line, says how clients connect."""
+    """Add what `up` did and the cluster's state.
+
+    `connect` is the command for connecting to the cluster. It becomes the last line, unless that line is
+    needed for the advice to stop retired servers.
+    """
     page.has_headline = True
     if result.dry_run:
         _add_dry_run(page, result)
@@ -79,7 +85,8 @@ def _add_outcome(page: Page, result: results.UpResult, *, verbose: bool) -> None
         page.line(f"  {line}", hang=4)
     problems.add(page, result.given_up, problems.WARNING)
     if result.boost is not None:
-        # Timers are never lowered in a live cluster, so they explain only why a new one formed slowly.
+        # If a new cluster formed slowly, say why the timers were not lowered. A slow run on a live cluster
+        # gets no such note, because timers are never lowered there.
         is_new_cluster = any(isinstance(done.step, AddSlots) for done in result.steps)
         forming_seconds = result.seconds - result.moved.seconds
         slow = is_new_cluster and forming_seconds >= _SLOW_RUN_SECONDS
@@ -108,7 +115,8 @@ def _add_boost(page: Page, boost: results.BoostReport, *, verbose: bool, slow: b
 def _add_dry_run(page: Page, result: results.UpResult) -> None:
     shape = words.cluster_shape(result.topology, result.target, meet_only=result.mesh_only)
     open_slots_note = f"{large_count(result.open_slots, 'open slot')} would be finished"
-    # If the load is unknown, the plan ends before the first move, although nodes may leave after it.
+    # A plan without steps may still lead to changes. If the load is unknown, the plan ends before the first
+    # slot move, but nodes may leave after that move.
     changes_later = (
         result.forecast is not None and result.forecast.more_steps and result.forecast.changes_roles
     )
@@ -140,7 +148,7 @@ def _add_dry_run(page: Page, result: results.UpResult) -> None:
 
 
 def _add_changes(page: Page, result: results.UpResult, open_slots_note: str) -> None:
-    """Add what a dry run would change: the outcome, what it gives up, each node, and then the steps."""
+    """Add what a dry run predicts: the outcome, any loss of redundancy, each node, and then the steps."""
     topology = result.topology
     plan = result.plan
     page.line(("Dry run", HEADING), f": {forecast.headline(result)}")
@@ -148,11 +156,11 @@ def _add_changes(page: Page, result: results.UpResult, open_slots_note: str) -> 
     fresh_count = 0
     if result.forecast:
         fresh_count = len(result.forecast.after.keys() - result.forecast.before.keys())
-    expected_groups = 1 + fresh_count  # the cluster is one group, and each fresh node another
+    expected_groups = 1 + fresh_count  # the cluster is one group, and each fresh node is a group of its own
     all_groups_are_single_nodes = plan.groups >= len(topology.nodes)
     if plan.groups > expected_groups and not all_groups_are_single_nodes:
         page.line(f"  the nodes currently form {plan.groups} groups that do not know each other", hang=4)
-    # A reused server may have loaded an old dump.rdb.
+    # Say so if a new cluster would start with keys. A reused server may have loaded an old dump.rdb.
     keys_by_node = {row.name: row.keys for row in result.nodes if row.keys}
     every_node_is_alone = plan.groups == len(topology.nodes)
     if keys_by_node and every_node_is_alone:
@@ -210,11 +218,12 @@ def _add_activity(page: Page, result: results.StatusResult) -> None:
     """Add the warnings about slow nodes, and the node table with each node's activity."""
     warnings = words.slow_node_warnings(result.warnings)
     slow_nodes = [warning.node for warning in warnings if warning.node]
-    # The screen does not scroll, so more warnings would push the table off it.
+    # Show only the first warning. The screen does not scroll, so more warnings would push the table off it.
     problems.add(page, warnings[:1], problems.WARNING)
     if len(slow_nodes) > 1:
         page.line(f"  also slow: {join_names(slow_nodes[1:], limit=3)}", hang=4)
-    page.line()  # `page.start_details()` would move the verdict below the table on a short terminal
+    # Avoid `page.start_details()`, which would move the verdict below the table on a short terminal.
+    page.line()
     visible_rows = max(page.console.height - _LINES_ABOVE_TABLE, _FEW_NODES)
     cropped = page.console.is_terminal and len(result.nodes) > visible_rows
     if cropped or len(result.nodes) > tables.MAX_NODES:
@@ -250,7 +259,10 @@ def standalone(page: Page, result: results.StandaloneResult) -> None:
 
 
 def roll(page: Page, result: results.RollResult, commands: Mapping[str, str]) -> None:
-    """Add which nodes were restarted or, for a dry run, the steps with each node's entry in `commands`."""
+    """Add which nodes were restarted. For a dry run, add the planned steps instead.
+
+    `commands` maps each node to its restart command, which a dry run shows below the step.
+    """
     from clusterboot.core.goal.forecast import forecast_roll
 
     version = tables.version_suffix(result.nodes)
@@ -302,7 +314,7 @@ def call(page: Page, result: results.CallResult, *, closed: bool = False, slow_l
 
 
 def _reply_lines(reply: object, margin: str = "") -> Iterator[str]:
-    """Yield the lines of a reply as redis-cli prints it for scripts, with nested lists indented."""
+    """Yield the lines of a reply in the form that redis-cli prints for scripts. Nested lists are indented."""
     if isinstance(reply, list):
         for item in reply:
             item_margin = margin + "  " if isinstance(item, list) else margin
@@ -331,7 +343,7 @@ def down(page: Page, result: results.DownResult) -> None:
     if is_page_empty:
         page.line("Nothing to stop: 'up --spawn' has no servers running for this file")
     if result.kept:
-        # Servers that were killed may not have saved any keys.
+        # If the servers had already exited, they may have been killed before they saved any keys.
         keys = "these keys" if result.stopped else "any saved keys"
         next_steps = f"'{UP} --spawn' restarts the servers with {keys}; '{DOWN}' deletes the keys"
         page.line(("  → ", DIM), words.with_file(next_steps), hang=4)

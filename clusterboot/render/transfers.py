@@ -34,7 +34,7 @@ def backup(page: Page, result: BackupResult) -> None:
 
 
 def restore(page: Page, result: RestoreResult, direction: str) -> None:
-    """Add how many keys were restored and why others were not. A dry run also says whether they fit.
+    """Add how many keys were restored and why others were not. A dry run also says whether the keys fit.
 
     `direction` names the source and the target.
     """
@@ -112,7 +112,7 @@ def compare(page: Page, result: CompareResult, source: str, target: str) -> None
 
 
 def migrate(page: Page, result: MigrateResult, source: str, target: str, *, switched: bool) -> None:
-    """Add what was migrated and what is left to do, or for a dry run, whether the keys fit."""
+    """Add what was migrated and what is left to do. For a dry run, add whether the keys fit."""
     copy = result.copy
     if not copy.dry_run:
         copy = copy._replace(keys=result.keys)

@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 MAX_MESSAGE = 4000
 MAX_NAME = 256
 MAX_HINT = 2000 * MAX_NAME  # long enough for a hint that names every node of the largest topology
-_MAX_COMBINING = 2
+_MAX_COMBINING = 2  # the most combining marks in a row that are shown unescaped
 _MAX_RETIRED = 10
 _NODE_ID = re.compile("[0-9a-f]{40}")
 _RUNNER_COMMAND = re.compile(
@@ -42,11 +42,13 @@ _RUNNER_COMMAND = re.compile(
     r"|##(?=\w*\[)",  # or two hashes before a bracket: ##[error], ##vso[task.complete]
     re.MULTILINE,
 )
-# Matches a command that has TOPOLOGY, the placeholder that `command_lines` uses for the topology file.
+# Matches a clusterboot command that contains TOPOLOGY, the `command_lines` placeholder for the topology file.
 _PLACEHOLDER_COMMAND = re.compile(r"clusterboot (\w+|(?:restore|fault) \S+) TOPOLOGY\b")
-# The topology file that this process was given, and the one that the current call of the API was given.
+# The topology file that this process was given.
 _hint_file = {"file": "TOPOLOGY"}
+# The topology file that the current API call was given. It takes precedence over `_hint_file`.
 _call_file: ContextVar[str | None] = ContextVar("call_file", default=None)
+# The files that hints have named so far. It includes "TOPOLOGY" if a hint kept the placeholder.
 _files_shown: set[str] = set()
 # Step names by kind, in the order in which the steps are sent.
 STEP_NAMES = {
@@ -63,8 +65,8 @@ STEP_NAMES = {
     "forget": "FORGET",
     "reset": "RESET",
 }
-# Warnings that need no action, by code. Failovers and moved replicas are normal in a cluster, and are left
-# alone until the user asks to restore the roles in the topology.
+# Warnings that need no action, by code. Failovers and moved replicas are normal in a cluster. clusterboot
+# leaves them alone until the user asks for the roles that the topology declares.
 _ROUTINE_WARNINGS = {"failed-over": "failover", "replica-moved": "moved replica"}
 
 
@@ -174,12 +176,12 @@ def join_names(words: Sequence[str], limit: int) -> str:
 
 
 def node_label(name: str) -> str:
-    """Return a node's name. A node without a name goes by its ID, which is cut to 8 digits."""
+    """Return a node's name for display. If the name is just a node ID, only the first 8 digits are kept."""
     return f"{name[:8]}…" if _NODE_ID.fullmatch(name) else name
 
 
 def server_label(version: str | None) -> str | None:
-    """Return a server and its version as nodes report it: "redis 7.0.15" for "Redis 7.0.15"."""
+    """Return a server and its version in the form that nodes report: "Redis 7.0.15" gives "redis 7.0.15"."""
     if version is None:
         return None
     kind, space, number = version.partition(" ")
@@ -195,13 +197,15 @@ def slot_percent(slot_count: int) -> str:
 
 def count_steps(steps: Iterable[Step]) -> str:
     """Return how many steps of each kind there are: "3 config epochs, 3 slot ranges, 5 MEETs"."""
-    per_kind = Counter(step.kind for step in steps)
-    counts = [count_of(per_kind[kind], name) for kind, name in STEP_NAMES.items() if kind in per_kind]
+    count_by_kind = Counter(step.kind for step in steps)
+    counts = [
+        count_of(count_by_kind[kind], name) for kind, name in STEP_NAMES.items() if kind in count_by_kind
+    ]
     return ", ".join(counts)
 
 
 def count_done(steps: Sequence[StepDone]) -> list[str]:
-    """Return the steps that were done: the planned ones, repeated MEETs, MEETs beyond the plan."""
+    """Return phrases that count the steps done: the planned steps, the resent MEETs and the extra MEETs."""
     planned = count_steps(done.step for done in steps if not (done.resent or done.extra))
     resent = [done for done in steps if done.resent]
     extra = [done for done in steps if done.extra]
@@ -216,7 +220,7 @@ def count_done(steps: Sequence[StepDone]) -> list[str]:
 
 
 def cluster_shape(topology: Topology, target: Placement, *, meet_only: bool = False) -> str:
-    """Return "6 nodes, 3 primaries, 3 replicas"; with `meet_only` no node gets a role."""
+    """Return "6 nodes, 3 primaries, 3 replicas". With `meet_only`, the roles are omitted."""
     total = count_of(len(topology.nodes), "node")
     if topology.slots == "none":
         return f"{total}, a mesh without slots"
@@ -250,7 +254,8 @@ def rebalance_lines(result: UpResult) -> Iterator[str]:
         yield f"{large_count(moved.slots, 'slot')}{keys} moved in {format_seconds(moved.seconds)}"
     if result.retired:
         retired = join_names([node_label(name) for name in result.retired], _MAX_RETIRED)
-        # --take-over removes nodes that have no entry under 'retire', and so no line in the file.
+        # Advise deleting only the entries that have a line in the file. --take-over also removes nodes that
+        # the file does not list under 'retire'.
         listed = [entry for entry in result.topology.retire if entry.line and entry.name in result.retired]
         entries = "its entry" if len(listed) == 1 else "their entries"
         advice = f"; you can now delete {entries} under 'retire'" if listed and not stops.due else ""
@@ -261,7 +266,7 @@ def rebalance_lines(result: UpResult) -> Iterator[str]:
 
 
 def stop_advice(result: UpResult) -> str:
-    """Return the advice to stop the retired servers that no stop command covers, if there are any."""
+    """Return advice to stop the retired servers that still run and have no stop command, or "" if none do."""
     names = [name for name in result.stops.running if name not in result.stops.due]
     if not names:
         return ""
@@ -286,7 +291,7 @@ def slow_node_warnings(warnings: Iterable[Problem]) -> list[Problem]:
 
 
 def routine_summary(warnings: Iterable[Problem]) -> str:
-    """Return "3 failovers, no action needed […]", or nothing if all `warnings` need action."""
+    """Return "3 failovers, no action needed […]", or an empty string if none of `warnings` is routine."""
     codes = Counter(warning.code for warning in warnings if is_routine(warning))
     phrases = [count_of(number, _ROUTINE_WARNINGS[code]) for code, number in codes.items()]
     summary = join_words(phrases)
@@ -294,10 +299,10 @@ def routine_summary(warnings: Iterable[Problem]) -> str:
 
 
 def node_states(healths: Mapping[str, NodeHealth | None]) -> dict[str, str]:
-    """Return a one-phrase state for each node: the first thing that it still lacks, or else "ready".
+    """Return a short state for each node. The state names the first thing that the node lacks, or is "ready".
 
-    A node that does not answer is "away". If no other node sees a node, or if it does not have its role yet,
-    only that node is shown as not ready. The other nodes are not blamed for it.
+    A node that does not answer is "away". A node that is isolated (see `isolated_nodes`) or that lacks its
+    planned role is not ready. The other nodes are not blamed for that node, so they can still be "ready".
     """
     answering = {name: health for name, health in healths.items() if health is not None}
     isolated = isolated_nodes({name: health.unseen for name, health in answering.items()})
@@ -311,14 +316,15 @@ def node_states(healths: Mapping[str, NodeHealth | None]) -> dict[str, str]:
 def isolated_nodes(unseen: Mapping[str, Sequence[str]]) -> set[str]:
     """Return the nodes that no other node sees. `unseen` maps each node to the nodes that it does not see.
 
-    The result is empty unless most nodes see every node outside the result. So no node is singled out while
-    a cluster is only starting to form.
+    A node is connected if it sees all nodes except the isolated ones. The result is empty unless most nodes
+    are connected. So no node is singled out while a cluster is only starting to form.
     """
     isolated = set(unseen)
-    # Start with the nodes that miss the fewest, because they rule out the most.
+    # Every node starts as a candidate. Visit the nodes that see the most first, because they rule out the
+    # most candidates.
     for name in sorted(unseen, key=lambda name: len(unseen[name])):
-        isolated &= {name, *unseen[name]}  # rule out the other nodes that it sees
-        # If even the best-connected node misses more than half, no majority can be connected.
+        isolated &= {name, *unseen[name]}  # a node that `name` sees is not isolated
+        # If even the best-connected node misses more than half of the nodes, no majority can be connected.
         missed_count = len(isolated) - 1  # without the node itself
         if not isolated or missed_count > len(unseen) / 2:
             return set()
@@ -353,7 +359,7 @@ def set_hint_file(file: str | os.PathLike[str]) -> None:
 
 @contextmanager
 def hint_file(file: os.PathLike[str] | None) -> Iterator[None]:
-    """Show this file in the hints of the block. Other threads may be showing other files."""
+    """Make hints show this topology file during the block. Other threads keep showing their own files."""
     name = "-" if file is None else os.fspath(file)  # a topology without a file is treated like stdin
     token = _call_file.set(name)
     try:
@@ -367,7 +373,10 @@ def _quoted_file(file: str) -> str:
 
 
 def with_file(hint: str, source: str | None = None) -> str:
-    """Return a hint that users can copy: with the topology file, or a `source`, in place of TOPOLOGY."""
+    """Return `hint` with the topology file in place of TOPOLOGY, so that users can copy its commands.
+
+    If `source` is given, it is used instead of the current topology file.
+    """
     source = source or _call_file.get()
     file = _quoted_file(source) if source else _hint_file["file"]
 
@@ -380,7 +389,7 @@ def with_file(hint: str, source: str | None = None) -> str:
 
 
 def placeholder_was_shown() -> bool:
-    """Return whether a hint showed a command that needs a topology file, although none was given."""
+    """Return whether a hint has shown the placeholder TOPOLOGY, because no topology file was given."""
     return "TOPOLOGY" in _files_shown
 
 
@@ -397,6 +406,6 @@ def _escape_and_indent(text: str) -> str:
 
 
 def format_advice(problem: Problem) -> str:
-    """Return what to do about a problem, plus a line for each command that the text does not mention."""
+    """Return a problem's advice, plus a line for each of the problem's commands that the advice omits."""
     lines = [line for line in (problem.advice, *problem.unmentioned_commands) if line]
     return with_file("\n".join(lines), problem.source)

@@ -18,7 +18,8 @@ from clusterboot.topology import Topology
 from clusterboot.wire.ask import Asker, as_text, ask_each, poll_while
 from clusterboot.wire.replies import Rejected, Reply, as_strings
 
-# CLIENT LIST shows only each open connection's last command, so it is sampled for this many seconds.
+# CLIENT LIST is sampled for up to this many seconds. One sample could miss a user, because the reply shows
+# only the last command of each open connection.
 _SAMPLE_SECONDS = 1.0
 # The module name of RediSearch 2 and later, and of valkey-search.
 _SEARCH = "search"
@@ -31,26 +32,27 @@ async def check_users(
 ) -> None:
     """Raise Refused if `steps` would send clients to a node that rejects their login.
 
-    If the run has `acted`, this raises NodeFailed instead, because a refusal promises that nothing changed.
+    `acted` means that the run has already changed something. In that case, NodeFailed is raised instead,
+    because a refusal promises that nothing changed.
     """
     pairs = _handovers(steps, views)
     sources_and_targets = chain.from_iterable(pairs)
     acl_lists = await ask_each(fleet, sources_and_targets, ACL_LIST)
     users = users_by_node(acl_lists)
-    nodes = {node.name: node for node in topology.nodes}
+    node_by_name = {node.name: node for node in topology.nodes}
     faults = []
     users_by_source: dict[str, list[str]] = {}
     for source, target in pairs:
         if source not in users or target not in users:
-            continue  # `setup_warnings` has a note on such nodes
+            continue  # one of the nodes did not list its users, which `setup_warnings` reports
         for user, fault in locked_out(users[source], users[target]).items():
-            if user not in declared_users((nodes[source], nodes[target])):
+            if user not in declared_users((node_by_name[source], node_by_name[target])):
                 faults.append((source, target, user, fault))
                 users_by_source.setdefault(source, []).append(user)
     in_use = await users_in_use(fleet, users_by_source, warn)
     refusals: dict[tuple[str, str], Problem] = {}
     for source, target, user, fault in faults:
-        # After a failover, the source itself is a client of the target.
+        # After a failover, the source replicates the target, so the source's masteruser must work there too.
         is_target_replica_of_source = views[target].me.primary_id == views[source].id
         is_used_by_source = is_target_replica_of_source and user == views[source].config.get("masteruser")
         if user in in_use[source] or is_used_by_source:
@@ -65,7 +67,10 @@ async def check_users(
 async def users_in_use(
     fleet: Asker, wanted: Mapping[str, Collection[str]], warn: Warn, seconds: float = _SAMPLE_SECONDS
 ) -> dict[str, set[str]]:
-    """Return which of the `wanted` users are running data commands, by node. Raises NodeFailed."""
+    """Return, for each node, which of its `wanted` users are running data commands. Raises NodeFailed.
+
+    Sampling ends as soon as any such user is seen, or after `seconds`.
+    """
     in_use: dict[str, set[str]] = {name: set() for name in wanted}
 
     async def take_sample() -> bool:
@@ -86,7 +91,7 @@ async def users_in_use(
 
 
 async def index_warnings(fleet: Asker, views: Views, steps: Iterable[object]) -> list[Problem]:
-    """Return warnings about search indexes that the targets of moves lack. Raises NodeFailed."""
+    """Return a warning for each move target that lacks a search index of its sources. Raises NodeFailed."""
     moves = _handovers((step for step in steps if isinstance(step, MoveSlots)), views)
     search_nodes = {name for name, view in views.items() if view.modules.keys() & {_SEARCH, _OLD_SEARCH}}
     pairs = [(source, target) for source, target in moves if source in search_nodes]
@@ -115,7 +120,10 @@ async def index_warnings(fleet: Asker, views: Views, steps: Iterable[object]) ->
 
 
 async def _list_indexes(fleet: Asker, view: View) -> Reply:
-    """Return a node's reply to FT._LIST. RediSearch 1 lacks that command, and has a key for each index."""
+    """Return the names of a node's search indexes, or the node's error reply.
+
+    The names come from FT._LIST. RediSearch 1 lacks that command, so its index keys are scanned instead.
+    """
     if _SEARCH in view.modules:
         [reply] = await fleet.ask(view.name, ("FT._LIST",))
         return reply
@@ -126,7 +134,7 @@ async def _list_indexes(fleet: Asker, view: View) -> Reply:
         [reply] = await fleet.ask(view.name, ("SCAN", cursor, "COUNT", "1000", "TYPE", "ft_index0"))
         match reply:
             case [str(next_cursor), keys]:
-                # With a hash tag in its name, all of an index's keys move together.
+                # Skip an index that has a hash tag in its name, because all of its keys move together.
                 indexes += [key.removeprefix("idx:") for key in as_strings(keys) if "{" not in key]
             case _:
                 return reply  # an error
@@ -137,7 +145,10 @@ async def _list_indexes(fleet: Asker, view: View) -> Reply:
 
 
 def _handovers(steps: Iterable[object], views: Views) -> list[tuple[str, str]]:
-    """Return each node that serves some clients now, paired with the node that `steps` send them to."""
+    """Return a (source, target) pair for each handover of clients in `steps`.
+
+    The source serves the clients now, and the target will serve them after the step.
+    """
     primary_of = primary_by_replica(views)
     pairs = []
     for step in steps:
@@ -145,7 +156,8 @@ def _handovers(steps: Iterable[object], views: Views) -> list[tuple[str, str]]:
             old_primary = step.peer
             pairs.append((old_primary, step.node))
         elif isinstance(step, MoveSlots):
-            # The source may still be a replica, which takes over before the slots move.
+            # The step's node may still be a replica that takes over before the slots move. In that case, its
+            # current primary serves the clients now.
             serving_node = primary_of.get(step.node, step.node)
             pairs.append((serving_node, step.peer))
     return list(dict.fromkeys(pairs))  # without duplicates

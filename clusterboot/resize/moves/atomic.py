@@ -34,24 +34,26 @@ from clusterboot.resize.moves.successors import Successors
 from clusterboot.resize.moves.valkey_jobs import max_ranges
 from clusterboot.wire.ask import INFO_PERSISTENCE, Asker, now, poll_while
 
-# Max slots to copy at a time after their job has failed. Slots are open while they are copied.
+# If a job fails, its slots are copied at most this many at a time, because slots are open while being copied.
 _MAX_COPIED_SLOTS = 50
 # A job gets three attempts. These are the seconds to pause after each failed attempt.
 _RETRY_SECONDS = (0.25, 0.5, 0.0)
 # Max seconds to wait for a target to end a job whose source has died.
 _STALE_JOB_SECONDS = 5.0
-# A Valkey job can finish only during a break in the writes to its slots. If it finds no break and has more
-# keys than this, it is split, because copying the keys would take longer than waiting for another job.
+# A Valkey job can finish only during a break in the writes to its slots. A job that finds no break is
+# "starved". If a starved job has more keys than this, its slots are split between two jobs. Copying that many
+# keys would take longer than waiting for another job.
 _MAX_COPIED_KEYS = 20_000
-# If a source moves more keys than this, a full log of finished jobs slows the move down by seconds.
+# A source's log of finished jobs is shortened if the source moves more keys than this. A full log would slow
+# such a move down by seconds.
 _MANY_KEYS = 200_000
 
 
 def sources_slowed_by_job_log(moves: Sequence[PlannedMove], views: Views) -> list[str]:
     """Return the sources whose job log should be shortened, because their jobs move many keys.
 
-    Targets keep their whole log. If a source reports a job as failed, the target's log shows whether the
-    slots arrived anyway.
+    A node that is also a target is never returned, because a target needs its whole log. If a source reports
+    a job as failed, the target's log shows whether the slots arrived anyway.
     """
     keys_by_source: Counter[str] = Counter()
     for move in moves:
@@ -76,21 +78,21 @@ class JobMover:
     pace: JobPace
     reserve_target: Callable[[], AbstractAsyncContextManager[None]]
     awaits_former_primary: Callable[[View], Awaitable[bool]]
-    # There are no slots to reopen: if a job's source or target dies, the other node cleans up.
+    # Jobs leave no slots to reopen. If a job's source or target dies, the other node cleans up.
     opens_slots: ClassVar = False
 
     async def move(self, source: View, target: View, slots: Slots, state: WindowState) -> None:
-        """Move one window from its owner, `source`, and add its key count to `state`.
+        """Move one window of `slots` from their owner, `source`, and add the number of keys to `state`.
 
-        `pace` is updated with how long the move took. Waits while the source is saving its data. If the job
-        fails three times, the slots are copied instead. A job that finds no break in the writes to its slots
-        is also replaced by copying if it has few keys, and is split if it has many.
+        This waits while the source is saving its data, and updates `pace` with how long the move took. If the
+        job fails three times, the slots are copied instead. If the job is starved, the slots are copied if
+        they have few keys, and are split between two jobs if they have many (see `_MAX_COPIED_KEYS`).
 
         Raises Refused if slots are open (an operator is moving some by hand) or belong to another job. Raises
-        NodeFailed if a node rejects the job or does not answer, or if the job fails and the slots cannot be
-        copied. Slots that have not moved by then stay on the source.
+        NodeFailed if a node rejects the job or does not answer. Also raises NodeFailed if the job fails and
+        the slots cannot be copied. After an error, the slots that have not moved stay on the source.
 
-        On cancellation, the job gets a few seconds to finish before it is canceled.
+        If this call is canceled, the running job gets a few seconds to finish before it is canceled too.
         """
         if source.kind == "valkey" and await self.awaits_former_primary(source):
             await self._copy_after_failover(source, target, slots, state)
@@ -99,7 +101,7 @@ class JobMover:
 
         async def count_arrived() -> int:
             if target.kind == "valkey":
-                # INFO does not count a job's keys until the job has finished.
+                # Count the keys slot by slot, because INFO omits a job's keys until the job has finished.
                 target_with_source_databases = replace(target, databases=source.databases)
                 keys_by_slot = await count_keys(self.fleet, target_with_source_databases, slots)
                 return sum(keys_by_slot.values())
@@ -107,20 +109,21 @@ class JobMover:
             return max(0, sum(keyspace.values()) - sum(keyspace_before.values()))
 
         async def poll_progress() -> int:
-            # A job cannot start until its source has finished a save, which may take minutes.
+            # Treat an advancing save on the source as progress. A job cannot start until that save has
+            # finished, which may take minutes.
             [persistence] = await self.fleet.ask(source.name, INFO_PERSISTENCE)
             fields = parse_fields(persistence)
             saved_keys = to_int(fields.get("current_save_keys_processed", ""))
             if saved_keys:
                 note_progress(saved_keys, key=("save", source.name, slots))
-            # Keys that clients add on the target must not make a stuck job look alive forever.
+            # Cap the count, or keys that clients add on the target could make a stuck job look alive forever.
             return min(state.expected_keys, await count_arrived())
 
         async with self.report_progress(poll_progress):
             await self._migrate(source, target, slots, state)
 
     async def _migrate(self, source: View, target: View, slots: Slots, state: WindowState) -> None:
-        """Move slots with jobs, falling back to copying. Calls itself for each part if it splits them."""
+        """Move slots with jobs, or copy them if the jobs fail. Recurses if the slots have to be split."""
         range_limit = max_ranges(source, target)
         if len(slots.ranges) > range_limit:
             parts = [Slots(tuple(ranges)) for ranges in batches(slots.ranges, range_limit)]
@@ -128,8 +131,8 @@ class JobMover:
                 await self._migrate(source, target, part, state)
             return
         if source.kind == "redis":
-            # A Redis job replaces the target's functions with the source's. The two were compared earlier,
-            # but a client may have loaded other functions since.
+            # Compare the function libraries again, because a Redis job replaces the target's functions with
+            # the source's. A client may have loaded other functions since the earlier comparison.
             incoming, present = await asyncio.gather(
                 read_libraries(self.fleet, source), read_libraries(self.fleet, target)
             )
@@ -168,7 +171,10 @@ class JobMover:
             raise NodeFailed(window.failure_problem(job), *sizes.refusals)
 
     async def _run_job(self, window: Window, keys: int) -> Job:
-        """Try a window up to three times, and return the last job. Raises NodeFailed if an ACL blocks it."""
+        """Run up to three jobs for a window, and return the last one.
+
+        Raises NodeFailed if an ACL blocks the job.
+        """
         await asyncio.sleep(self.pace.rest_seconds)
         for pause in _RETRY_SECONDS:
             start = now()
@@ -186,10 +192,11 @@ class JobMover:
     async def _copy_after_failover(
         self, source: View, target: View, slots: Slots, state: WindowState
     ) -> None:
-        """Copy slots that the source's former primary will claim when it restarts.
+        """Copy slots instead of using a job, because the source's former primary has not come back yet.
 
-        During a job's handover, a Valkey source accepts any node's claim (clusterSlotFailoverGranted). The
-        job then fails, and both ends delete the keys.
+        When the former primary restarts, it will claim these slots. A Valkey source that is handing over a
+        job's slots accepts a claim from any node (clusterSlotFailoverGranted). The job would then fail, and
+        both the source and the target would delete the keys.
         """
         sizes = await measure_copy(self.fleet, source, target, slots)
         if sizes.refusals:
@@ -206,7 +213,8 @@ class JobMover:
         remaining = slots
         while remaining:
             batch, remaining = remaining.take(_MAX_COPIED_SLOTS)
-            async with self.reserve_target():  # a job cannot start on a node with open slots
+            # Keep other sources away, because their jobs cannot start while the target has open slots.
+            async with self.reserve_target():
                 mover = CopyMover(
                     fleet=self.fleet,
                     conflicts=self.conflicts,
@@ -216,9 +224,10 @@ class JobMover:
                 await mover.move(source, target, batch, state)
 
     async def must_wait(self, source: View, old_target: View, target: View) -> bool:
-        """Wait for a Valkey target to end its job with a dead source. Returns True if the job still runs.
+        """Wait for a Valkey target to end a job whose source has died. Returns True if the job still runs.
 
-        Until that job ends, the target deletes the keys it has received, and would delete the next job's too.
+        The next job must not start yet. Until the old job ends, the target deletes the keys that it has
+        received, and it would delete the next job's keys too.
         """
 
         async def is_running() -> bool:
@@ -230,5 +239,5 @@ class JobMover:
         return await poll_while(is_running, _STALE_JOB_SECONDS)
 
     async def confirm_move(self, members: Successors, source: View, target: View, slots: Slots) -> None:
-        """Wait until all primaries know the slots' new owner, and its replicas have the keys."""
+        """Wait until all primaries know that `target` owns the slots, and its replicas have the keys."""
         await members.confirm_move(target, slots)

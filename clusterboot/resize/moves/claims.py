@@ -1,13 +1,13 @@
 """Works around a bug in some Redis versions that makes a target lose slots it has just received.
 
-An affected node flags a slot internally when the owner briefly stops claiming it, for example after an
-earlier move. The flag stays when the slot changes owners. If the node later receives that slot and then hears
-from the old owner, it gives up the slot and deletes its keys. The slot is left unserved (fixed in
-redis/redis#12564).
+An affected node sets an internal flag on a slot when the slot's owner briefly stops claiming it, for example
+after an earlier move. The flag stays when the slot changes owners. Suppose that the affected node later
+receives that slot, and then hears from the old owner. The affected node then gives up the slot and deletes
+the slot's keys, and no node serves the slot (fixed in redis/redis#12564).
 
-No command shows these flags. But a node clears them when another node claims a slot that it lists under a
-different owner. So the workaround makes the target list one of the source's slots under a third primary, and
-then has the source claim that slot.
+No command shows these flags. But an affected node clears them when a peer claims a slot and the affected node
+lists a different owner for that slot. So the workaround makes the target list one of the source's slots under
+a third primary, and then has the source claim that slot.
 """
 
 from __future__ import annotations
@@ -26,9 +26,9 @@ from clusterboot.wire.ask import Asker, now, poll_while
 
 # The first and last version of each affected range.
 _BUGGY_VERSIONS = ((Version(7, 0, 13), Version(7, 0, 15)), (Version(7, 2, 0), Version(7, 2, 3)))
-# Seconds between requests to send claims.
+# Seconds to wait before a node is asked to send its slot claims again.
 _RESEND_SECONDS = 0.2
-# Seconds between polls for whether they have arrived.
+# Seconds between polls that check whether the claims have arrived.
 _POLL_SECONDS = 0.02
 
 KeepIdle = Callable[[str], AbstractAsyncContextManager[None]]
@@ -37,24 +37,27 @@ KeepIdle = Callable[[str], AbstractAsyncContextManager[None]]
 
 def may_lose_slots(target: View) -> bool:
     """Return whether a node's version has the bug."""
-    return target.kind == "redis" and any(first <= target.version <= last for first, last in _BUGGY_VERSIONS)
+    return target.kind == "redis" and any(
+        oldest <= target.version <= newest for oldest, newest in _BUGGY_VERSIONS
+    )
 
 
 async def clear_stale_flags(
     fleet: Asker, source: View, target: View, views: Views, keep_idle: KeepIdle
 ) -> None:
-    """Make `target` clear its flags on `source`'s slots before it receives any slot. Takes up to 0.3 s.
+    """Make `target` clear its flags on `source`'s slots. Call this before `target` receives any slot.
 
-    During that time, `target` redirects clients for one slot to a third primary, which knows the real owner.
-    `keep_idle` keeps that primary out of other moves. Does nothing if there is no third primary or all slots
-    are open. Raises NodeFailed if `target` does not hear from `source`.
+    This takes up to 0.3 s. During that time, `target` redirects requests for one slot to a third primary,
+    which knows the real owner. `keep_idle` keeps the third primary out of other moves. Nothing is done if
+    there is no third primary, or if all of `source`'s slots are open. Raises NodeFailed if `target` does not
+    hear from `source`.
     """
-    others = {view.id: view for view in views.values() if view.id not in (source.id, target.id)}
-    peers = await read_peers(fleet, source, *others.values())
+    other_by_id = {view.id: view for view in views.values() if view.id not in (source.id, target.id)}
+    peers = await read_peers(fleet, source, *other_by_id.values())
     for peer in peers:
         is_healthy_primary = peer.healthy and not peer.is_replica
-        if is_healthy_primary and peer.id in others:
-            third = others[peer.id]
+        if is_healthy_primary and peer.id in other_by_id:
+            third = other_by_id[peer.id]
             async with keep_idle(third.name):
                 await _reclaim_one_slot(fleet, source, target, third)
             return
@@ -65,9 +68,9 @@ async def _reclaim_one_slot(fleet: Asker, source: View, target: View, third: Vie
     if not common:
         return
     slot = next(iter(common))
-    # First make sure that the source knows the third primary's current epoch. If the target knew a newer one,
-    # it would tell the source that the third primary owns the slot. The source would then give up the slot
-    # and delete its keys (CLUSTERMSG_TYPE_UPDATE in clusterProcessPacket).
+    # First make sure that the source knows the third primary's current epoch. If the target knew a newer
+    # epoch than the source, the target would tell the source that the third primary owns the slot. The source
+    # would then give up the slot and delete the keys (CLUSTERMSG_TYPE_UPDATE in clusterProcessPacket).
     [third_own_line] = await read_peers(fleet, third)
 
     async def epoch_known() -> bool:
@@ -80,7 +83,8 @@ async def _reclaim_one_slot(fleet: Asker, source: View, target: View, third: Vie
     await _send_claims(fleet, senders=[third], receiver=source, heard=epoch_known)
     await send_setslot(fleet, target, [slot], "NODE", third.id)
     try:
-        # The third primary does not claim the slot, so the source gets it back regardless of their epochs.
+        # The third primary does not claim the slot, so the target lists the slot under the source again, no
+        # matter which of the two has the higher epoch.
         await _send_claims(fleet, senders=[third, source], receiver=target, heard=slot_returned)
     except NodeFailed:
         await send_setslot(fleet, target, [slot], "NODE", source.id)
@@ -91,10 +95,10 @@ async def _send_claims(
     fleet: Asker, senders: Sequence[View], receiver: View, heard: Callable[[], Awaitable[bool]]
 ) -> None:
     """Have `senders` send their slot claims to `receiver` until `heard()` is true, or raise NodeFailed."""
-    sent_at = -inf  # never, so the first poll may send at once
+    sent_at = -inf  # nothing has been sent yet, so the first poll may send at once
 
     async def resend_if_unheard() -> bool:
-        """Return whether the claims are still unheard. If so, send them at most every `_RESEND_SECONDS`."""
+        """Return whether the claims are still unheard. If so, resend them once `_RESEND_SECONDS` are up."""
         nonlocal sent_at
         if await heard():
             return False
@@ -124,12 +128,12 @@ async def send_meet(fleet: Asker, sender: View, receiver: View) -> None:
 
 
 async def _common_slots(fleet: Asker, source: View, target: View) -> Slots:
-    """Return the slots of `source` that `target` also lists under `source` and is not importing."""
+    """Return the slots that both nodes list under `source`, except any that `target` is importing."""
     peers = await read_peers(fleet, target, source)
     seen_by_target = {peer.id: peer for peer in peers}
     if source.id not in seen_by_target:
         return Slots()
     importing = Slots.from_numbers(slot for slot, _ in seen_by_target[target.id].importing)
-    # The workaround may also be running for another source, with this source as its third primary. In that
-    # case the target lists one of the other source's slots here, so keep only the slots that `source` owns.
+    # Keep only the slots that `source` really owns. The workaround may be running for a second source, with
+    # `source` as the third primary. The target then lists one of the second source's slots under `source`.
     return (seen_by_target[source.id].slots & source.me.slots) - importing

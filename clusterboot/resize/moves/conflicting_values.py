@@ -1,8 +1,8 @@
 """Resolves keys that have two values because the source or target of a move died.
 
 Normally, the value on the slot's owner is kept, because clients see that value. The other value is saved to a
-file. The exception is an owner that took over from a dead primary without learning that the key had moved.
-Its value is outdated, so the other node's value is kept.
+file. There is one exception: the owner took over from a dead primary without learning that the key had moved.
+The owner's value is then outdated, so the other node's value is kept.
 """
 
 from __future__ import annotations
@@ -26,8 +26,9 @@ from clusterboot.core.results import SaveValue
 from clusterboot.errors import ClusterbootError, Kind, NodeFailed, Problem, Refused, refusal, warning
 from clusterboot.wire.ask import Asker, as_text
 
-# A primary's replication offset also grows by 14 with each PING to its replicas. These are the totals for
-# zero to three PINGs. Even a single write adds more, because a SELECT is sent before it.
+# How much a primary's replication offset grows with zero to three PINGs to its replicas, at 14 bytes each.
+# Growth by one of these amounts means that nothing was written. Even a single write adds more than three
+# PINGs do, because a SELECT is sent before the write.
 _PING_BYTES = (0, 14, 28, 42)
 # Max characters of a key name to show.
 _MAX_KEY_CHARS = 60
@@ -41,18 +42,21 @@ async def outdated_keys(
 ) -> dict[int, list[str]]:
     """Return, by slot, the keys in the open `slots` that `source` still has even though they have moved.
 
-    `source` is a promoted replica whose primary died before it replicated the move. As long as `source` has
-    had no write, the values on `target` are newer. Keys in `copies` are left out: their MIGRATE got no reply,
-    so the target may have received them late, while the source still served them.
+    `source` is a promoted replica. Its primary died before the move had been replicated. The values on
+    `target` are known to be newer only if `source` has had no write since its promotion. Otherwise, no keys
+    are returned.
+
+    The (database, key) pairs in `copies` are left out, because their MIGRATE got no reply. The target may
+    have received these keys late, while the source was still serving them.
     """
     database = 0
     outdated: defaultdict[int, list[str]] = defaultdict(list)
     if await _is_unwritten_since_promotion(fleet, source):
         counts = await node_keys.ask_in_db(fleet, source, database, *node_keys.count_commands(slots))
-        key_counts = {
+        key_count_by_slot = {
             slot: count for slot, count in zip(slots, counts, strict=True) if isinstance(count, int)
         }
-        async for keys in node_keys.iter_keys(fleet, source, database, slots, key_counts):
+        async for keys in node_keys.iter_keys(fleet, source, database, slots, key_count_by_slot):
             at_target = await node_keys.ask_per_key(fleet, target, database, "EXISTS", keys)
             for key, moved in zip(keys, at_target, strict=True):
                 if moved == 1 and (database, key) not in copies:
@@ -65,12 +69,15 @@ async def _is_unwritten_since_promotion(fleet: Asker, name: str) -> bool:
     promoted_at = to_int(fields.get("second_repl_offset", ""))
     next_offset = to_int(fields.get("master_repl_offset", "")) + 1
     written = next_offset - promoted_at
-    # A node that was never promoted has no positive second offset.
+    # If the node was never promoted, its second_repl_offset is not positive.
     return promoted_at > 0 and written in _PING_BYTES
 
 
 class ConflictingValues:
-    """Removes one of a key's two values, saves it to a file, and calls `warn` with the file's name."""
+    """Saves one of a key's two values to a file, and then deletes that value from its node.
+
+    `warn` is called once, with a warning that names the file.
+    """
 
     def __init__(self, fleet: Asker, save_value: SaveValue | None, warn: Warn = lambda problem: None) -> None:
         self._fleet = fleet
@@ -88,7 +95,7 @@ class ConflictingValues:
                     await self.save_and_remove(source, owner=target, database=0, key=key)
 
     async def save_and_remove(self, view: View, owner: View, database: int, key: str) -> None:
-        """Save `view`'s value of `key` to the file, and delete the key from that node.
+        """Save the value that the node `view` has for `key` to a file, and delete the key from that node.
 
         `owner` is the slot's current or future owner. If the value cannot be saved, the key is kept and
         Refused is raised.
@@ -105,7 +112,7 @@ class ConflictingValues:
         while delete_reply is None:  # EXEC replies nil if a client changed the key after WATCH
             _, dump, ttl = await ask(("WATCH", key), ("DUMP", key), ("PTTL", key), asking=True)
             if dump is None:
-                return  # it has expired
+                return  # the key has expired
             raw_dump = as_text(dump).encode(errors="surrogateescape")
             value = {
                 "dump": b64encode(raw_dump).decode(),
@@ -117,7 +124,7 @@ class ConflictingValues:
             }
             try:
                 if self._save_value is None:
-                    raise Refused  # there is no file, which is handled like one that cannot be written
+                    raise Refused  # having no file is handled like a failure to write the file
                 file = self._save_value(value)
             except ClusterbootError as error:
                 reason = str(error)
@@ -132,8 +139,8 @@ class ConflictingValues:
             except NodeFailed as error:
                 if error.problems[0].cause is not Cause.OUT_OF_MEMORY:
                     raise
-                # A node that is out of memory rejects commands after MULTI. But it also rejects clients'
-                # writes, so a plain DEL cannot lose one.
+                # A node that is out of memory rejects commands after MULTI, so send a plain DEL. That is
+                # safe: the node also rejects clients' writes, so no client can have changed the key.
                 [delete_reply] = await ask(("DEL", key), asking=True)
         note_progress()
 

@@ -1,12 +1,12 @@
 """Limits how many keys and slots are copied at a time, so that clients barely notice. Pure.
 
-Slots are copied in batches, called windows. MIGRATE blocks the source until the target replies, so clients
-are affected by how long each call takes, and by how long a slot stays open. While a slot is open, commands on
-several of its keys get TRYAGAIN, and clients give up after a few retries. valkey-py and redis-py give up
-after about three sleeps of 50 ms.
+Slots are copied in batches, called windows. Two things affect clients. The first is how long each MIGRATE
+call takes, because the call blocks the source until the target replies. The second is how long a slot stays
+open. While a slot is open, commands on several of its keys get TRYAGAIN, and clients give up after a few
+retries. valkey-py and redis-py give up after about three sleeps of 50 ms.
 
-Calls are sized by their keys and bytes, never by how long earlier calls took. On a busy machine, any call is
-slow, so smaller calls would only keep slots open for longer.
+The size of a call depends on its keys and bytes, never on how long earlier calls took. On a busy machine,
+every call is slow, so smaller calls would only keep slots open for longer.
 """
 
 from __future__ import annotations
@@ -19,10 +19,13 @@ from clusterboot.base.slots import leading_slots
 
 
 class CopyPace:
-    """How fast one source copies its keys. "Work" is the estimated seconds for which they block the source.
+    """Decides how fast one source copies its keys.
 
-    `key_bytes` has the average size of a key in each slot whose keys are not all small, and `key_counts` how
-    many keys were measured. `round_trip` is the seconds between clusterboot and the source, or 0 if unknown.
+    "Work" is the estimated time, in seconds, for which copying some keys blocks the source.
+
+    `key_bytes` maps a slot to the average size of its keys. It may omit a slot whose keys are all small.
+    `key_counts` maps a slot to the number of keys that it had when it was measured. `round_trip` is the
+    round-trip time between clusterboot and the source in seconds, or 0 if that time is unknown.
 
     `JobPace`, the counterpart for atomic slot migration, also has `exclusive` and `next_window`.
     """
@@ -35,32 +38,32 @@ class CopyPace:
     _BYTE_WORK = 5e-9
     # The most work in one MIGRATE.
     _CALL_WORK = 0.001
-    # The most work in all calls in flight, which a source that has stalled runs in one go.
+    # The most work in all calls in flight together. After a stall, the source runs these calls back to back.
     _FLIGHT_WORK = 0.006
-    # The most work in one listing of a slot.
+    # A slot's keys are listed and then moved. One listing returns keys for at most this much work.
     _LISTING_WORK = 0.025
-    # The calls in flight share one timeout. More than two are allowed only if each still gets this long,
-    # because a timeout can bring back a deleted key (see `moves/resurrected_keys`).
+    # The calls in flight share one timeout. More than two calls are allowed only if each call's share is at
+    # least this long, because a timeout can bring back a deleted key (see `moves/resurrected_keys`).
     _MIN_TIMEOUT_SECONDS = 1.25
-    # Keys are measured again if their slot has more than this many new keys.
+    # A slot's keys are measured again if the slot has gained more than this many keys.
     _MAX_NEW_KEYS = 16
-    # They are also measured again if each of the last calls took this much longer than expected.
+    # The keys are also measured again if the latest calls took this much longer than expected, on average.
     _MAX_EXCESS_SECONDS = 0.02
     # Copying a window's keys should take this many seconds.
     _WINDOW_SECONDS = 0.05
-    # It may take this many round trips on top of that.
+    # A window may take this many round trips in addition to `_WINDOW_SECONDS`.
     _WINDOW_ROUND_TRIPS = 8
-    # However slow the copying is, a window has this much work. Otherwise its fixed cost would dominate.
+    # Slow copying never reduces a window below this much work, or the window's fixed cost would dominate.
     _MIN_WINDOW_WORK = 0.008
     # The maximum number of slots in a window. The target receives all of them together.
     _MAX_SLOTS = 64
     # If the target's replicas take longer than this to catch up, windows shrink.
     _MAX_LAG_SECONDS = 0.25
-    # Windows shrink to no less than this share of their usual work.
+    # Lagging replicas never shrink a window below this share of its usual work.
     _MIN_SHARE = 0.04
-    # A client may not know a node that had no slots until a MOVED reply sends it there. If an ASK reply sends
-    # it there first, redis-py and valkey-py fail. To make that unlikely, the target must own this many slots
-    # for each slot in a window.
+    # For each slot in a window, the target must already own this many slots. If the target had no slots, a
+    # client may not know the target until a MOVED reply names it. redis-py and valkey-py fail if an ASK reply
+    # names the target first. This ratio makes it likely that MOVED comes first.
     _SERVED_PER_SLOT = 20
 
     def __init__(self, key_bytes: Mapping[int, float], key_counts: Mapping[int, int]) -> None:
@@ -68,11 +71,12 @@ class CopyPace:
         self._were_calls_slow = False
         self.key_bytes = dict(key_bytes)
         self.round_trip = 0.0
-        self._slowness = 1.0  # seconds that a second of work really takes
-        self._window_share = 1.0  # of a window's usual work; less while the target's replicas lag
+        self._slowness = 1.0  # how many seconds one second of estimated work really takes
+        # The share of its usual work that a window gets. It drops below 1 when the target's replicas lag.
+        self._window_share = 1.0
 
     def work(self, slot: int, keys: int = 1) -> float:
-        """Return the work for so many keys of a slot."""
+        """Return the work of copying the given number of `keys` from a slot."""
         return keys * (self._KEY_WORK + self._BYTE_WORK * self.key_bytes.get(slot, 0))
 
     def next_window(self, remaining: Sequence[int], keys: Mapping[int, int], served: int) -> Sequence[int]:
@@ -89,29 +93,32 @@ class CopyPace:
         return leading_slots(slots, work_by_slot, max_work)
 
     def may_have_grown(self, slot: int, keys: int) -> bool:
-        """Return whether a slot that now has so many `keys` may be much larger than when it was measured."""
+        """Return whether a slot may have grown much since it was measured. `keys` is its key count now."""
         if self._were_calls_slow:
             return True
         measured_keys = self._key_counts.get(slot, 0)
         return keys > measured_keys + self._MAX_NEW_KEYS
 
     def keys_per_listing(self, slot: int) -> int:
-        """Return how many keys of a slot to list and move before looking again."""
+        """Return how many keys of a slot to list and move before the slot is listed again."""
         return ceil(self._LISTING_WORK / self.work(slot, keys=1))
 
     def keys_per_call(self, slot: int, keys: int) -> int:
         """Return how many of a slot's `keys` go into each MIGRATE.
 
-        Most slots fit in one call. Their keys then move together, and clients get no TRYAGAIN.
+        Most slots fit in one call. The keys of such a slot move together, so clients get no TRYAGAIN.
         """
         calls = ceil(self.work(slot, keys) / self._CALL_WORK)
         return ceil(keys / calls)
 
     def depth(self, call_work: float, timeout: float) -> int:
-        """Return how many calls of up to `call_work` may be in flight, if they share `timeout` seconds.
+        """Return how many calls may be in flight at once.
 
-        A nearby source gets one full call at a time, which leaves it a pause for its clients. It gets two
-        small ones, or the pauses would take longer than the calls.
+        Each call has up to `call_work` of work, and the calls share `timeout` seconds.
+
+        A nearby source gets one call at a time, so that it can serve its clients in the pause between calls.
+        If the calls are small, the source gets two at a time, because the pauses would otherwise take longer
+        than the calls. A distant source gets more calls, to cover the round trip.
         """
         allowed_by_work = self._FLIGHT_WORK / call_work
         allowed_by_timeout = timeout // self._MIN_TIMEOUT_SECONDS
