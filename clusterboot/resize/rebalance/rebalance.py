@@ -82,8 +82,8 @@ from clusterboot.resize.rebalance.stop_servers import RetiredServers
 from clusterboot.resize.rebalance.take_over import TakeoverStage
 from clusterboot.wire.replies import Command
 
-# Seconds to let new nodes meet the existing ones before `_count_unserved_later` starts counting keys. After
-# the MEETs, a new primary has to wait for its node timeout anyway.
+# `_count_unserved_later` waits this many seconds before it counts keys, so that new nodes can first meet the
+# existing nodes. After the MEETs, a new primary has to wait for its node timeout anyway.
 _MEET_SECONDS = 0.35
 # Max stages that may fail because a node was lost partway through.
 _MAX_FAILED_STAGES = 5
@@ -114,8 +114,8 @@ class Rebalance(NoRebalance):
         self._disk_update = DiskUpdate(run, self._saves)
         self._frozen_targets = FrozenTargets(run, self._mover)
         self._retired_servers = RetiredServers(run)
-        # Both have each node's count of keys that clients cannot reach. `_unserved` is set if the keys were
-        # counted at the first look. `_unserved_task` is set while they are counted in the background.
+        # The next two fields give each node's number of keys that clients cannot reach. `_unserved` is set if
+        # the keys were counted at the first look. `_unserved_task` is set if a background task counts them.
         self._unserved: Mapping[str, int] | None = None
         self._unserved_task: asyncio.Future[Mapping[str, int]] | None = None
 
@@ -144,7 +144,7 @@ class Rebalance(NoRebalance):
         return view.name in unserved_keys or bool(view.me.importing)
 
     async def take_over_goal(self) -> Goal | None:
-        """Return the goal in which replicas replace lost nodes, or None if no takeover is needed."""
+        """Return the goal in which replicas replace lost primaries, or None if no takeover is needed."""
         if self._takeover_stage is None:
             return None
         if self.gone:
@@ -168,8 +168,8 @@ class Rebalance(NoRebalance):
     def before_forming(self, goal: Goal) -> Work | None:
         """Return the work to do before the cluster is formed: a takeover, or `begin`.
 
-        Nodes that have keys but are not members yet join before `begin`, so that `begin` can examine their
-        keys. If a killed run was detaching a replica, that step is finished before any node joins.
+        A node that has keys but is not a member yet joins before `begin`, so that `begin` can examine the
+        node's keys. If a killed run was detaching a replica, that step is finished before any node joins.
         """
         self._frozen_targets.check(goal.views)
         self._disk_update.note_keys(goal.views)
@@ -185,14 +185,15 @@ class Rebalance(NoRebalance):
             self._mover.merge.nodes |= joining_with_keys
             if not joining_with_keys and not needs_sync_first(goal):
                 return self.begin
-        # Forming turns drained primaries into replicas, and their syncs overwrite their files.
+        # Do any saves that forming requires first. Forming turns drained primaries into replicas, and the
+        # sync of each new replica overwrites that node's files.
         return self._saves.work_before(goal.plan.steps, goal.views)
 
     async def count_unserved(self, goal: Goal) -> Mapping[str, int]:
         """Count the keys that clients cannot reach, by node.
 
-        If new nodes are about to join and no slots have to be assigned, a real run skips this, and `begin`
-        counts in the background instead.
+        A real run skips the counting here if new nodes are about to join and no slots have to be assigned.
+        In that case, `begin` counts the keys in the background.
         """
         assigns_slots = any(isinstance(step, AddSlots) for step in goal.plan.steps)
         can_count_later = goal.plan.meets and not assigns_slots
@@ -214,7 +215,7 @@ class Rebalance(NoRebalance):
         return foreign_job_refusals(jobs, views) if jobs else []
 
     def permission_probes(self, goal: Goal) -> Iterable[tuple[str, Command]]:
-        """Return a harmless form of each command that the members' ACL users must be allowed to run."""
+        """Return a harmless form of each command that the run needs, to test the members' ACLs with."""
         if not self.has_work(goal):
             return ()
         return needed_permissions(self._run, goal, unserved=bool(self._unserved))
@@ -224,14 +225,14 @@ class Rebalance(NoRebalance):
         run = self._run
         self._retired_servers.check_command()
         if _takeover_steps(goal):
-            return goal  # the next stages are not known yet
+            return goal  # the stages after a takeover are not known yet, so there is nothing to measure
         if run.dry_run:
             run.warn(await merge_warnings(run.fleet, goal.views, self._unserved or ()))
         if self.contents is None and run.topology.balance != "slots":
             if balances_by_contents(run.topology, goal.views):
                 goal = await measure_slots(run, goal)
             else:
-                # This run balances by slot count, even if clients start writing.
+                # Record empty contents. This run then balances by slot count, even if clients start writing.
                 self.contents = SlotUsage(by=run.topology.balance, keys={})
         moves = _move_steps(chain(*goal.stages))
         if moves:
@@ -246,11 +247,11 @@ class Rebalance(NoRebalance):
         return goal
 
     async def finish_half_moved(self) -> None:
-        """Finish open slots even though some members are unreachable, if that is possible without them.
+        """Finish open slots even though some members are unreachable, if those members are not needed for it.
 
-        If a source dies during a move, clients cannot reach the keys that have already moved until their
-        slots are finished. Does nothing unless the reachable members form one cluster and know no unlisted
-        nodes.
+        If a source dies during a move, some keys have already moved. Clients cannot reach these keys until
+        the open slots are finished. This method does nothing unless the reachable members form one cluster
+        and know no unlisted nodes.
         """
         run = self._run
         views = run.views
@@ -266,12 +267,12 @@ class Rebalance(NoRebalance):
         has_open_slots = any(view.me.has_open_slots for view in views.primaries)
         successors = (view for view in views.primaries if view.me.importing and was_promoted(view))
         if any(claims_abandoned_imports(view) for view in successors):
-            return  # the former target may be among the unreachable members
+            return  # leave the slots open: the target that a successor replaced may be unreachable
         if not is_one_cluster or not has_open_slots:
             return
         if preflight.node_refusals(reachable, views, away_ids.values()):
             return
-        with suppress(ClusterbootError):  # the run should report the unreachable members instead
+        with suppress(ClusterbootError):  # an error here must not hide that some members are unreachable
             await run.acquire_lock(views)
             reachable_names = views.keys()
             await settle_slots(run.fleet, reachable_names, views, self._mover)
@@ -284,8 +285,9 @@ class Rebalance(NoRebalance):
         run = self._run
         self._begun = True
         waited = await run.acquire_lock(goal.views)
-        # Another run may have changed the cluster since the first look, so look again. If nodes have to join
-        # and we did not wait for the lock, the look that follows the join is enough.
+        # Look again, because another run may have changed the cluster since the first look. The exception is
+        # when nodes have to join and this run did not wait for the lock. The look after the join is then
+        # enough.
         if waited or not goal.plan.steps:
             goal = await poll_goal(run)
         goal = await self.measure(goal)
@@ -301,12 +303,16 @@ class Rebalance(NoRebalance):
         return goal
 
     async def _count_unserved_later(self, views: Views) -> Mapping[str, int]:
-        """Count the keys that clients cannot reach, using the time that a new primary has to wait anyway."""
+        """Count the keys that clients cannot reach, while a new primary has to wait anyway."""
         await asyncio.sleep(_MEET_SECONDS)
         return await count_unserved_keys(self._run.fleet, views.values())
 
     async def _settle(self, goal: Goal, unserved_keys: Mapping[str, int] | None = None) -> Goal:
-        """Finish open slots. `unserved_keys` has the counts of keys that clients cannot reach, if known."""
+        """Finish open slots, and return the updated goal.
+
+        `unserved_keys` has each node's number of keys that clients cannot reach, or is None if the keys have
+        not been counted.
+        """
         run = self._run
         self._frozen_targets.check(goal.views)
         if slots := open_slots.half_moved_slots(goal.views):
@@ -331,14 +337,14 @@ class Rebalance(NoRebalance):
     def next_stage(self, goal: Goal) -> Work | None:
         """Return the work that runs the next stage of `goal`, or None after the last stage.
 
-        Raises Refused if slots had to stay open because a key is too big, or has two values and neither can
-        be removed.
+        Raises Refused if slots had to stay open and the next stage has no other work. A slot stays open if a
+        key is too big, or if a key has two values and neither value can be removed.
         """
         stuck = self._mover.stuck
         stage = goal.stages[0] if goal.stages else ()
         if stuck:
             other_work = [step for step in stage if not self._moves_only_stuck_slots(step)]
-            if not other_work:  # also after the last stage
+            if not other_work:  # this includes the case that no stage is left
                 distinct_problems = dict.fromkeys(stuck.values())
                 raise error_from(distinct_problems)
         self._saves.check_targets(goal.views)
@@ -368,9 +374,9 @@ class Rebalance(NoRebalance):
     async def _run_stage(self, goal: Goal) -> Goal:
         """Run the next stage of `goal`, and return the goal after a new look at all nodes.
 
-        If a node is lost partway through, waits for it and finishes the open slots. If a step fails and the
-        new look shows no change that would explain it, raises that step's NodeFailed. Also raises any
-        refusals from the new look.
+        If a node is lost during the stage, this method waits for the node and finishes the open slots. If a
+        step fails and the new look shows no change that would explain the failure, the step's NodeFailed is
+        raised. Any refusals from the new look are raised too.
         """
         run = self._run
         stage = goal.stages[0]
@@ -378,10 +384,10 @@ class Rebalance(NoRebalance):
             task = self._unserved_task
             self._unserved_task = None
             unserved_keys = None
-            with suppress(NodeFailed):  # `settle_slots` asks again
+            with suppress(NodeFailed):  # if the counting failed, `settle_slots` counts the keys again
                 unserved_keys = await task
-            has_count_failed = unserved_keys is None
-            if has_count_failed or unserved_keys:
+            has_counting_failed = unserved_keys is None
+            if has_counting_failed or unserved_keys:
                 return await self._settle(goal, unserved_keys)
         if isinstance(stage[0], Forget | Reset):
             run.report(Phase("retire", describe_stage(stage)))
@@ -411,7 +417,7 @@ class Rebalance(NoRebalance):
             jobs = await running_jobs(run.fleet, views)
             is_explained = bool(jobs) or _identities(views) != identities_before or setslot_rejected
             if not is_explained or self._failed_stages > _MAX_FAILED_STAGES:
-                raise failed from failed.__cause__  # with its original cause
+                raise failed from failed.__cause__  # raise the error again, and keep its original cause
             goal = accept_goal(run, goal_for(run, views))
             return await self._settle(goal)
         goal = await poll_goal(run)
@@ -435,22 +441,23 @@ class Rebalance(NoRebalance):
 
     async def _run_steps(self, stage: Sequence[Step], views: Views) -> None:
         run = self._run
-        first = stage[0]
-        await check_new_owners(run, stage, views)  # again, because earlier stages may have taken hours
-        if isinstance(first, Failover):
-            await fail_over(run.fleet, run.actor, first, views, self._report_waiting)
-        elif isinstance(first, Detach):
+        first_step = stage[0]
+        # Check the new owners again, because earlier stages may have taken hours.
+        await check_new_owners(run, stage, views)
+        if isinstance(first_step, Failover):
+            await fail_over(run.fleet, run.actor, first_step, views, self._report_waiting)
+        elif isinstance(first_step, Detach):
             detaches = _detach_steps(stage)
             self.new_ids |= {step.node for step in detaches if step.changes_id}
             await detach(run.fleet, run.actor, detaches, views, warn=run.warn, report=run.report)
-        elif isinstance(first, Replicate):
+        elif isinstance(first_step, Replicate):
             steps = _replicate_steps(stage)
             for step in steps:
                 self._saves.note_received(step.node)
             progress = run.deadline.note_progress
             boosted = run.request.boost and run.topology.boost
             await move_replicas(run.fleet, run.actor, run.boost, steps, views, progress, skip_delay=boosted)
-        elif isinstance(first, MoveSlots):
+        elif isinstance(first_step, MoveSlots):
             await self._move(_move_steps(stage), views)
         else:
             names = await retire(run, self._retired_servers, stage)  # Forget and Reset steps
@@ -463,16 +470,18 @@ class Rebalance(NoRebalance):
     async def _move(self, steps: list[MoveSlots], views: Views) -> None:
         run = self._run
         self._disk_update.due = True
-        # Reuse the result of `measure` from just before the first stage, if it has the same steps.
+        # `measure` planned the moves just before the first stage. Reuse that plan if it has the same steps.
         moves = self.planned_moves
         self.planned_moves = ()
         if [move.step for move in moves] != steps:
-            # This may repeat the first check. That counts as progress once, and again after slots have moved.
+            # Measuring again may repeat the work of `measure`. The deadline counts the start of a measurement
+            # as progress the first time, and later only if more slots have moved.
             run.deadline.note_progress(self._mover.moved.slots, key="measure")
             moves = await measure_moves(run.fleet, steps, views, self.contents)
         pairs = [(step.node, step.peer) for step in steps]
         for source, target in dict.fromkeys(pairs):  # each pair once, in order
-            await wait_for_aof(run.fleet, views[target], run.report)  # the source's AOF drops each moved key
+            # Wait until the target's AOF is complete, because the source's AOF drops each key that moves.
+            await wait_for_aof(run.fleet, views[target], run.report)
             await copy_functions(run.fleet, views[source], views[target])
         # A primary that loses its last slot would start replicating the node that got that slot, and so would
         # its replicas. To prevent that, turn off replica migration on these nodes during the move.
@@ -487,12 +496,12 @@ class Rebalance(NoRebalance):
         pinned = emptied + replicas
         await run.boost.borrow(pinned, migration=True)
         if run.request.boost and run.topology.boost:
-            # Shorten the job logs. They are reverted only once the cluster is Ready, because a source may die
-            # and its replica finish the move.
+            # Shorten the sources' job logs. This setting is reverted only once the cluster is Ready, because
+            # a source may die during the move, and its replica may then finish the move.
             await run.boost.borrow(sources_slowed_by_job_log(moves, views), job_log=True)
         await self._mover.run(moves, views)
-        # Turn replica migration back on only once these nodes know the new owners. A replica that learned of
-        # the last slot's move afterward would still start replicating the target.
+        # Turn replica migration back on only after the pinned nodes know the slots' new owners. Otherwise a
+        # replica could learn late that its primary's last slot has moved, and start replicating the target.
         for step in steps:
             if step.node in emptied:
                 await wait_for_agreement(run.fleet, pinned, views[step.peer], step.slots)
@@ -500,12 +509,12 @@ class Rebalance(NoRebalance):
 
 
 def _identities(views: Views) -> dict[str, object]:
-    """Return each node's process, primary and ID. A change shows a restart, a failover or a moved replica."""
+    """Return each node's run ID, primary and ID. A change shows a restart, a failover or a moved replica."""
     return {name: (view.run_id, view.me.primary_id, view.id) for name, view in views.items()}
 
 
 def _receiving_nodes(moves: Iterable[MoveSlots], goal: Goal, leaving: Container[str]) -> list[View]:
-    """Return the targets of `moves`, and the replicas that they have in the end."""
+    """Return the targets of `moves`, and the replicas that the targets will have after the last stage."""
     targets = {step.peer for step in moves}
     places = apply_steps(goal.target.places, chain(*goal.stages))
     receiving = []

@@ -1,13 +1,14 @@
 """Removes retiring members: all nodes forget them, they are reset, and polling confirms that they are gone.
 
-The order matters. A node that is only forgotten rejoins as long as it is running. On Valkey 9.1 that happens
-within a second, because it meets every node that has no link to it (valkey#2788). A node that is reset first
-stays listed on the nodes that knew it. So all nodes forget all retiring IDs together. CLUSTER FORGET bans an
-ID for 60 s, and the resets follow within that time. The resets are HARD, which gives each node a new ID.
+The order matters. A running node that is only forgotten rejoins the cluster. On Valkey 9.1 it rejoins within
+a second, because it meets every node that has no link to it (valkey#2788). A node that is reset before it is
+forgotten stays listed on the nodes that knew it. So all nodes first forget all retiring IDs together.
+CLUSTER FORGET bans an ID for 60 s, and the resets follow within that time. The resets are HARD, which gives
+each node a new ID.
 
 A single loop does this: look, forget the IDs that are still listed, and reset the nodes that are still in a
-cluster. The same loop finishes a killed run's work, and removes a node that rejoined because another node
-was paused.
+cluster. The same loop finishes a killed run's work. It also removes a node again if the node has rejoined
+because another node was paused.
 """
 
 from __future__ import annotations
@@ -38,21 +39,23 @@ from clusterboot.wire.replies import Command, Reply
 _QUIET_SECONDS = 1.0
 # A retiring node counts as unused once it has redirected no client for this many seconds.
 _IDLE_SECONDS = 3.0
-# If its server is not stopped, a client that stays behind keeps failing, so the wait is longer.
+# Without a stop command, a longer idle time applies. The reset server then keeps running, so a client that
+# stays connected to it keeps failing.
 _IDLE_SECONDS_WITHOUT_STOP = 5.0
 # Clients get this many seconds to leave: redis-py refreshes its slot map only on every fifth MOVED.
 _MAX_DRAIN_SECONDS = 10.0
 # Max seconds for removing all retiring nodes. This fits within the 60 s ban.
 _RETIRE_SECONDS = 50.0
-# A retiring primary's replicas are reset first. The primary's own reset waits at most this many seconds.
+# A retiring primary's replicas are reset first. The primary's reset waits at most this many seconds for them.
 _REPLICA_RESET_SECONDS = 0.5
-# Makes a retiring node's remaining clients reconnect elsewhere. After the reset they would get CLUSTERDOWN.
+# This command makes a retiring node's remaining clients reconnect elsewhere. If they stayed connected, they
+# would get CLUSTERDOWN after the reset.
 _KILL_CLIENTS: Command = ("CLIENT", "KILL", "TYPE", "normal")
 _MYID: Command = ("CLUSTER", "MYID")
 
 
 async def retire(run: Run, servers: RetiredServers, steps: Iterable[Step]) -> tuple[str, ...]:
-    """Make all members forget the retiring nodes of `steps`, reset and stop them, and return their names.
+    """Make all members forget the nodes that `steps` retire. Reset and stop these nodes; return their names.
 
     A retiring node whose ID has changed was reset by an earlier run, so only its old ID is forgotten.
 
@@ -66,7 +69,7 @@ async def retire(run: Run, servers: RetiredServers, steps: Iterable[Step]) -> tu
     look = await _look_and_check(fleet, staying, leavers)
     names_by_id = {leaver.id: leaver.name for leaver in leavers}  # every ID to forget
     running = _running_leavers(leavers)
-    # The ID of each server that this run resets, by name.
+    # By name, the current ID of each server that this run resets.
     current_ids = {leaver.name: leaver.id for leaver in running if look.views[leaver.name].id == leaver.id}
     waited = await _wait_until_idle(run, current_ids, look.views)
     if waited:
@@ -76,7 +79,8 @@ async def retire(run: Run, servers: RetiredServers, steps: Iterable[Step]) -> tu
     quiet_seconds = _QUIET_SECONDS if has_valkey else 0.0
     start = now()
     quiet_since = start
-    disks: dict[str, Persistence] = {}  # `_reset` adds the nodes whose files have yet to be emptied
+    # `_reset` adds each node that it resets to `disks`. The files of these nodes have yet to be emptied.
+    disks: dict[str, Persistence] = {}
     while True:
         reason: str | None  # why the nodes do not count as gone, or None if they do
         if look.away:
@@ -85,7 +89,7 @@ async def retire(run: Run, servers: RetiredServers, steps: Iterable[Step]) -> tu
         else:
             reason = _remaining_link(staying, current_ids, names_by_id, look.views)
         if reason is None and disks:
-            # Clients fail until these servers stop, so this does not wait for the quiet time.
+            # Stop the servers now, without waiting for `quiet_seconds`. Clients fail until the servers stop.
             await servers.empty_and_stop(disks)
             current_ids = {name: current_ids[name] for name in current_ids if name not in run.members.away}
             disks = {}
@@ -115,11 +119,14 @@ async def retire(run: Run, servers: RetiredServers, steps: Iterable[Step]) -> tu
 
 
 async def _wait_until_idle(run: Run, names: Collection[str], views: Views) -> bool:
-    """Wait until these nodes have finished saving and their clients have left. Return whether any had to."""
+    """Wait until these nodes have finished saving and their clients have left.
+
+    Returns whether any of the nodes was saving or had clients.
+    """
     saving = [view for view in views.only(names).values() if is_saving(view.info)]
     await asyncio.gather(*(write_disks.wait_for_saves(run.fleet, view, run.report) for view in saving))
     idle_seconds = _IDLE_SECONDS if run.request.stop else _IDLE_SECONDS_WITHOUT_STOP
-    # Waiting for clients must not use up a short --timeout.
+    # Wait for clients for at most half of the remaining time, so that a short --timeout is not used up.
     limit = min(_MAX_DRAIN_SECONDS + idle_seconds, run.deadline.remaining() / 2)
     had_clients = await wait_until_unused(
         run.fleet, names, quiet_seconds=idle_seconds, max_seconds=limit, report=run.report
@@ -128,7 +135,7 @@ async def _wait_until_idle(run: Run, names: Collection[str], views: Views) -> bo
 
 
 def _split_members(run: Run, steps: Iterable[Step]) -> tuple[list[Leaver], list[str]]:
-    """Return the members that `steps` remove, and the names of the others, which may retire later."""
+    """Return the members that `steps` remove, and the names of the other members, which may retire later."""
     ids = {step.id for step in steps if isinstance(step, Forget | Reset)}
     leavers = [leaver for leaver in run.members.leaving.leavers if leaver.id in ids]
     not_running = [leaver for leaver in leavers if leaver.node is None]
@@ -144,7 +151,8 @@ async def _look_and_check(fleet: Asker, staying: Sequence[str], leavers: Sequenc
     look = await look_at(fleet, (*staying, *running))
     if problems := _removal_refusals(staying, leavers, look.all_views):
         raise Refused(*problems)
-    # A replica that has just come from another cluster may have the last copy of that cluster's keys.
+    # Check that no keys are lost with a retiring replica that is not in sync. If the replica has just come
+    # from another cluster, it may have the last copy of that cluster's keys.
     staying_views = look.views.only(staying)
     replicas_with_keys = [view for view in look.views.values() if view.me.is_replica and view.key_count]
     unsynced_names = {view.name for view in replicas_with_keys if not view.in_sync}
@@ -229,7 +237,8 @@ async def _forget(
             continue
         view = views[name]
         for node_id, peer in names_by_id.items():
-            # A node cannot forget itself or its own primary. If its primary is retiring, so is the node.
+            # A node cannot forget itself or its own primary, so skip these IDs. A node whose primary is
+            # retiring is retiring too.
             if node_id in (view.id, view.me.primary_id):
                 continue
             if view.line_for(node_id) is not None:
@@ -243,10 +252,10 @@ async def _forget(
 async def _reset(
     fleet: Asker, actor: Actor, ids: Mapping[str, str], views: Views, disks: dict[str, Persistence]
 ) -> dict[str, str]:
-    """Reset the nodes in `ids` (IDs by name), and return the new IDs of those that were reset.
+    """Reset the nodes in `ids`, which maps names to IDs. Return the new ID of each node that was reset.
 
     Replicas go first. A node that does not answer is retried after the next look. Raises NodeFailed if a node
-    rejects the reset. `disks` gets each node's state from before its first reset.
+    rejects the reset. Before a node's first reset, its persistence state is added to `disks`.
     """
     new_ids: dict[str, str] = {}
 
@@ -260,9 +269,9 @@ async def _reset(
         if current_id != ids[name]:
             return
         first_disk = disks.setdefault(name, disk)
-        # Disconnect the clients, and delete the functions, because clusterboot would refuse to add a node
-        # with old functions to a cluster. If the user may not run these commands, the functions stay, and
-        # clients have to notice the reset on their own.
+        # Disconnect the clients and delete the functions. The functions must go because clusterboot would
+        # refuse to add a node with old functions to a cluster. If the ACL user is not allowed to run these
+        # commands, the functions stay, and clients have to notice the reset on their own.
         await _ask_or_none(fleet, name, _KILL_CLIENTS, write_disks.FLUSH_FUNCTIONS)
         step = Reset(node=name, id=ids[name])
         await actor.send([step], views, then=write_disks.commands_after_reset(first_disk))
@@ -280,7 +289,10 @@ async def _reset(
 
 
 async def _ask_or_none(fleet: Asker, name: str, *commands: Command) -> Reply:
-    """Return a node's first reply, or None if it does not answer, which the next look handles."""
+    """Return the reply to the first command, or None if the node does not answer.
+
+    The next look deals with a node that does not answer.
+    """
     try:
         replies = await fleet.ask(name, *commands)
         return replies[0]

@@ -45,7 +45,7 @@ _SYNC_COUNTERS = ("master_sync_read_bytes", "loading_loaded_bytes")
 # Max bytes that a replica may lag when it is asked to take over. Clients are paused until it catches up.
 _MAX_LAG_BYTES = 1_000_000
 _LAG_SECONDS = 10.0
-# Max seconds for a node to learn of its new primary.
+# Max seconds for `send_or_fail` to retry a rejected step. A node may not know its new primary yet.
 _SEND_SECONDS = 10.0
 # Max seconds for a restarted replica to ask for its sync.
 _RECONNECT_SECONDS = 5.0
@@ -59,8 +59,10 @@ async def fail_over(
 ) -> None:
     """Make a replica take over from its primary, and return once all nodes in `views` agree.
 
-    The replica must be in sync, and FORCE and TAKEOVER are never used. The caller has saved it
-    (`control/on_disk`). While it is too early for the failover, `report_waiting` is called with the reason.
+    The replica must be in sync, and FORCE and TAKEOVER are never used. The caller has already saved the
+    replica's keys to disk (`control/on_disk`). While it is too early for the failover, `report_waiting` is
+    called with the reason.
+
     Raises NodeFailed if the replica is not in sync, rejects the command, or has not taken over after two
     attempts.
     """
@@ -94,7 +96,10 @@ async def fail_over(
 async def _wait_until_fit(
     fleet: Asker, step: Failover, replica: View, report_waiting: Callable[[str], None]
 ) -> None:
-    """Wait until a replica has nearly all writes, and a complete AOF. It may have synced since it saved."""
+    """Wait until a replica has nearly all of its primary's writes, and until its AOF is complete.
+
+    The AOF may be incomplete, because the replica may have synced again since the caller saved its keys.
+    """
 
     def report(event: Event) -> None:
         if isinstance(event, Note):
@@ -120,11 +125,13 @@ def _election_interval(view: View) -> float:
 async def _failover_delay(fleet: Asker, step: Failover, replica: View) -> tuple[float, str]:
     """Return how many seconds a failover has to wait, and what for."""
     link_age = await _link_age(fleet, step.node)
-    # `election` and `clients` are the seconds to wait for a new election and for clients to reconnect.
+    # `election` is the number of seconds until the replica can be elected again. `clients` is the number of
+    # seconds that clients may need to reconnect to the replica.
     election = 0.0
     if link_age is not None:
         election = await _election_delay(fleet, replica, link_age)
-    # The uptime would include loading, when the server still rejects clients. The link comes up after that.
+    # Use the link's age, not the uptime, as the time since the replica came back. The uptime would include
+    # loading, when the server still rejects clients. The link comes up only after loading.
     clients = await reconnect_delay(fleet, step.peer, back_seconds=link_age or 0)
     if election >= clients:
         return election, f"until {step.node} can be elected again"
@@ -137,20 +144,23 @@ async def _link_age(fleet: Asker, name: str) -> int | None:
     age_match = re.search(r" age=(\d+) ", as_text(link))
     if age_match is None:
         return None
-    # The age is the difference of two whole seconds, so it can be up to a second too high.
+    # Subtract a second, because the reported age can be up to a second too high. The server computes the age
+    # from two times in whole seconds.
     return max(0, int(age_match[1]) - 1)
 
 
 async def _election_delay(fleet: Asker, view: View, link_age: int) -> float:
     """Return the seconds until a replica can be elected again, or 0.
 
-    Until then, Redis does not start another election. It either aborts the failover, after blocking clients'
-    writes, or wins with the old votes, which the other nodes do not accept.
+    Until then, Redis does not start another election, and a failover ends in one of two ways. Redis may block
+    clients' writes and then abort the failover. Or the replica may win with its old votes, which the other
+    nodes do not accept.
 
     Redis does not report when a node's last election was, so the age of its replication link is used instead.
-    Winning made the node a primary, so the link to its current primary must be newer than that election.
+    A node that won an election became a primary. So its link to its current primary must be newer than that
+    election.
 
-    Valkey 8.1 needs no delay. Valkey 8.0 does, because its primaries do not vote again that soon
+    Valkey 8.1 needs no delay. Valkey 8.0 needs the delay, because its primaries do not vote again that soon
     (clusterSendFailoverAuthIfNeeded).
     """
     if view.kind == "valkey" and view.version >= (8, 1):
@@ -176,7 +186,8 @@ async def _lag_reason(fleet: Asker, step: Failover) -> str | None:
     replica, primary = await asyncio.gather(
         read_replication(fleet, step.node), read_replication(fleet, step.peer)
     )
-    if not is_in_sync_with(replica, primary):  # it would otherwise take over whichever shard it is in by now
+    # Check that the replica still follows this primary. A replica takes over whichever shard it is in by now.
+    if not is_in_sync_with(replica, primary):
         return f"{step.node} is not in sync with {step.peer}"
     lag = to_int(primary.get("master_repl_offset", "")) - to_int(replica.get("slave_repl_offset", ""))
     return f"{step.node} is {lag} bytes behind {step.peer}" if lag > _MAX_LAG_BYTES else None
@@ -232,11 +243,15 @@ async def move_replicas(
     *,
     skip_delay: bool = False,
 ) -> None:
-    """Move replicas of live shards, or drained primaries, to other primaries, one primary at a time.
+    """Make nodes replicate other primaries. Each node is a replica in a live shard, or a drained primary.
 
-    Each primary's new replicas must have its data before the next primary gets any. Until a replica has that
-    data, it rejects reads and its elections are turned off. `skip_delay` shortens that time, and is only for
-    a Ready cluster. Nodes that could change shards on their own stay pinned until the caller reverts them.
+    The primaries get their new replicas one primary at a time. A primary's new replicas must have its data
+    before the next primary gets any replicas. Until a replica has that data, it rejects reads and its
+    elections are turned off. `skip_delay` shortens that time by turning off the primary's sync delay. Pass it
+    only for a Ready cluster.
+
+    Replica migration is turned off on the nodes that could change shards on their own. It stays off until the
+    caller reverts these nodes.
 
     `progress` is called whenever more data has arrived. Raises NodeFailed if a node rejects the command or a
     sync makes no progress.
@@ -248,15 +263,16 @@ async def move_replicas(
     for primary, group in steps_by_primary.items():
         names = [step.node for step in group]
         moved.update(names)
-        # A drained primary takes its remaining replicas along.
+        # If a drained primary still has replicas, they follow it to its new primary.
         ids = {views[name].id for name in names}
         followers = [name for name, view in views.items() if view.me.primary_id in ids and name not in moved]
         await boost.borrow([*names, *followers], elections=True, stale_reads=True)
-        # Several replicas need the delay to share one snapshot.
+        # Skip the sync delay only for a single new replica. Several replicas need it to share one snapshot.
         is_only_new_replica = len(names) + len(followers) == 1
         has_default_delay = views[primary].config.get(SYNC_DELAY) == DEFAULTS[SYNC_DELAY]
         if skip_delay and is_only_new_replica and has_default_delay:
-            # The second setting keeps the mark valid if the user changes the delay to put syncs on hold.
+            # Pin migration too. The mark is valid only while some setting has its pinned value
+            # (`nodes/borrowed`), and the user may change the sync delay to put syncs on hold.
             await boost.borrow([primary], sync_delay=True, migration=True)
         await send_or_fail(actor, group, views)
         await asyncio.gather(*(_wait_for_sync(fleet, step, views[primary], progress) for step in group))
@@ -267,22 +283,28 @@ async def move_replicas(
 
 
 def _possible_migrants(steps: Sequence[Replicate], views: Views) -> list[str]:
-    """Return the replicas that the servers might move to a primary whose own replicas all leave.
+    """Return the replicas that might migrate on their own if `steps` leave a primary without replicas.
 
-    Only a shard with several replicas gives one up (clusterHandleSlaveMigration).
+    The servers take a replica only from a shard that has several replicas (clusterHandleSlaveMigration).
     """
     moving = {step.node for step in steps}
     target_ids = {views[step.primary].id for step in steps}
-    replicas = group_pairs((view.me.primary_id, name) for name, view in views.items() if view.me.is_replica)
-    owners_with_replicas = [view for view in views.values() if view.me.slots and view.id in replicas]
-    leaves_an_orphan = any(moving.issuperset(replicas[view.id]) for view in owners_with_replicas)
+    replicas_by_primary_id = group_pairs(
+        (view.me.primary_id, name) for name, view in views.items() if view.me.is_replica
+    )
+    owners_with_replicas = [
+        view for view in views.values() if view.me.slots and view.id in replicas_by_primary_id
+    ]
+    leaves_an_orphan = any(
+        moving.issuperset(replicas_by_primary_id[view.id]) for view in owners_with_replicas
+    )
     if not leaves_an_orphan:
         return []
     migrants = set(moving)
-    for primary_id, names in replicas.items():
+    for primary_id, names in replicas_by_primary_id.items():
         if len(names) > 1 or primary_id in target_ids:
             migrants.update(names)
-    # `config` is empty on a node that denies CONFIG, where nothing can be borrowed.
+    # Skip the nodes that deny CONFIG, because no setting can be borrowed there. Their `config` is empty.
     return [name for name, view in views.items() if view.config and name in migrants]
 
 
@@ -326,7 +348,8 @@ async def send_or_fail(
 async def _wait_for_sync(fleet: Asker, step: Replicate, primary: View, progress: OnProgress) -> None:
     """Wait until a replica has its new primary's data, for as long as the sync makes progress.
 
-    Raises NodeFailed if it stalls, or if a failover or the servers' own replica migration has overtaken it.
+    Raises NodeFailed if the sync stalls, or if the replica does not follow the new primary. A failover or the
+    servers' own replica migration can cause the latter.
     """
     # Allow for repl-diskless-sync-delay, the time that a primary waits for more replicas before a full sync.
     deadline = Deadline(_STALL_SECONDS + to_int(primary.config.get(SYNC_DELAY, "")), bounded=False)
@@ -350,9 +373,11 @@ async def _wait_for_sync(fleet: Asker, step: Replicate, primary: View, progress:
 async def wait_for_resync(fleet: Asker, replica: View, views: Views, helper: Helper | None = None) -> None:
     """Wait while a restarted replica syncs from its unchanged primary. `views` are from before the restart.
 
-    Until then, the replica has keys that clients have deleted, which a look could take for the primary's
-    loss. If the primary changes or the sync stalls, this returns, so that the next look finds out why.
-    The replica rejects reads while this waits, because it may have restarted empty or from an old file.
+    Until the sync is done, the replica has keys that clients have since deleted. A look could wrongly
+    conclude that the primary has lost these keys. If the primary changes or the sync stalls, this function
+    returns, so that the next look finds out why.
+
+    The replica rejects reads during the wait, because it may have restarted empty or from an old file.
     """
     primary_name = views.name_by_id.get(replica.me.primary_id or "")
     if primary_name is None or not replica.key_count:
@@ -381,8 +406,8 @@ async def wait_for_resync(fleet: Asker, replica: View, views: Views, helper: Hel
             if await is_syncing():
                 await boost.borrow([replica.name], stale_reads=True)
                 await poll_while(is_syncing)
-        with suppress(NodeFailed):  # the caller's `up` finds the mark
-            # If the replica has not synced, the next look has to read its keys.
+        with suppress(NodeFailed):  # if the revert fails, the caller's `up` finds the mark and reverts it
+            # Allow reads again even if the replica has not synced, because the next look must read its keys.
             await boost.revert_borrowed([replica.name], after_sync=False)
     boost.stop_idle_helper()
 
@@ -412,8 +437,8 @@ async def _sync_state(fleet: Asker, step: Replicate, primary: View) -> tuple[str
             return f"it does not follow {step.primary}", "elsewhere", [0]
     if fields.get("master_link_status") == "up" and not isinstance(nodes, Rejected):
         return None, "done", []
-    # A replica gets no data while its primary saves, so the save counts as progress too. Until the sync has
-    # started, that is another save, which the sync has to wait for.
+    # A replica gets no data while its primary saves, so the primary's save counts as progress too. In the
+    # stage "waiting", that save is not the sync's own, but an earlier save that the sync has to wait for.
     stage = "started" if fields.get("master_sync_in_progress") == "1" else "waiting"
     saved = save_progress(primary, parse_fields(primary_persistence))
     received = [to_int(fields.get(key, "")) for key in _SYNC_COUNTERS]

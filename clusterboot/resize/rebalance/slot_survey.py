@@ -2,8 +2,8 @@
 
 Redis 8.6 and later track memory per slot if configured to. On other servers, a slot's memory is estimated
 from a sample of its keys. The sample is not random, because GETKEYSINSLOT always lists the same keys. A big
-key in the sample is counted once rather than extrapolated. A big key outside the sample makes the estimate
-fall short of the node's total memory, in which case all of that node's keys are measured.
+key in the sample is counted once rather than extrapolated. If the sample misses a big key, the estimate falls
+short of the node's total memory. In that case, all of the node's keys are measured.
 """
 
 from __future__ import annotations
@@ -33,9 +33,11 @@ from clusterboot.topology.model import Balance
 from clusterboot.wire.ask import Asker, Pacing, as_text
 from clusterboot.wire.replies import Command, as_list, as_strings
 
-# Keys sampled per slot. With only ten, one big key put the shares off by up to 24 percentage points.
+# Keys sampled per slot. With only ten keys, one big key made the estimated shares of memory wrong by up to 24
+# percentage points.
 _SAMPLE_KEYS = 30
-# A key over this many times the sample's median size is counted once, not extrapolated.
+# A key is an outlier if it is more than this many times as big as the sample's median. An outlier is counted
+# once, not extrapolated.
 _OUTLIER_FACTOR = 10
 # Max slots per request, which limits the memory needed for the replies.
 _MAX_SLOTS = 500
@@ -43,10 +45,10 @@ _MAX_SLOTS = 500
 _PIPELINE_DEPTH = 200
 # Max bytes per key that MEMORY USAGE omits: the key's share of the key and expiry tables.
 _MAX_OVERHEAD_BYTES = 100
-# The estimate may differ from a node's total memory by this fraction before all its keys are measured.
+# If the estimate differs from a node's total memory by more than this fraction, all its keys are measured.
 _TOLERATED_SHARE = 0.1
-# It may differ by this many bytes per key on top of that.
-_TOLERATED_KEY_BYTES = 30
+# The estimate may differ by this many bytes per key in addition to that fraction.
+_TOLERATED_BYTES_PER_KEY = 30
 # Max characters of a key name to show.
 _MAX_KEY_CHARS = 100
 # Seconds spent finding the hottest key.
@@ -56,12 +58,15 @@ _HOTKEYS: Command = ("HOTKEYS", "GET")  # since Redis 8.6
 
 
 async def read_contents(fleet: Asker, owners: Sequence[View], by: Balance) -> SlotUsage:
-    """Return the key count and memory, but not the load, of the slots of `owners`. Raises NodeFailed."""
+    """Return the key count and memory of each slot that `owners` have. The load is not measured.
+
+    Raises NodeFailed.
+    """
     nodes = await asyncio.gather(*(_sample_node(fleet, view) for view in owners))
     overhead = _min_overhead(nodes)
     inaccurate = [node for node in nodes if node.is_inaccurate(overhead)]
     await asyncio.gather(*(_measure_all_keys(fleet, node) for node in inaccurate))
-    overhead = _min_overhead(nodes)  # again, from the better sizes
+    overhead = _min_overhead(nodes)  # compute it again, because some sizes may be more accurate now
     keys: Counter[int] = Counter()
     memory: Counter[int] = Counter()
     for node in nodes:
@@ -74,7 +79,7 @@ async def read_contents(fleet: Asker, owners: Sequence[View], by: Balance) -> Sl
 
 
 async def slot_stats(fleet: Asker, view: View) -> dict[int, dict[str, int]]:
-    """Return a node's statistics for each of its slots, or nothing if it has none. Raises NodeFailed."""
+    """Return a node's statistics for each of its slots, or {} if it keeps none. Raises NodeFailed."""
     commands: list[Command] = []
     for start, end in view.me.slots.ranges:
         for low in range(start, end + 1, _MAX_SLOTS):
@@ -94,7 +99,7 @@ async def slot_stats(fleet: Asker, view: View) -> dict[int, dict[str, int]]:
 async def measure_load(
     fleet: Asker, owners: Sequence[View], wait: Callable[[], Awaitable[None]]
 ) -> dict[int, int]:
-    """Return each slot's CPU time in µs while `wait()` is awaited. Raises Refused or NodeFailed."""
+    """Return the CPU time in µs that each slot uses during `wait()`. Raises Refused or NodeFailed."""
 
     async def read_cpu_times() -> list[dict[int, int]]:
         stats_by_owner = await asyncio.gather(*(slot_stats(fleet, view) for view in owners))
@@ -127,21 +132,21 @@ async def describe_top_key(
         if hottest:
             return f"its hottest key is {hottest[:_MAX_KEY_CHARS]!r}"
     slots = Slots.from_numbers([slot])
-    key = ""  # the biggest key so far
-    size = 0
+    biggest_key = ""
+    biggest_size = 0
     counts_by_database = await count_keys_by_db(fleet, view, slots)
     for database, counts in counts_by_database.items():
         async for batch in iter_key_sizes(fleet, view.name, database, slots, counts):
-            for candidate, candidate_size in batch:
-                if candidate_size > size:
-                    key = candidate
-                    size = candidate_size
-            if contents.by != "memory" and key:
+            for key, size in batch:
+                if size > biggest_size:
+                    biggest_key = key
+                    biggest_size = size
+            if contents.by != "memory" and biggest_key:
                 break  # any key will do
-    is_big_part_of_slot = contents.by == "memory" and size > contents.memory[slot] / 10
+    is_big_part_of_slot = contents.by == "memory" and biggest_size > contents.memory[slot] / 10
     if is_big_part_of_slot:
-        return f"its biggest key is {key[:_MAX_KEY_CHARS]!r} ({size / 1e6:,.1f} MB)"
-    return f"one of its keys is {key[:_MAX_KEY_CHARS]!r}" if key else ""
+        return f"its biggest key is {biggest_key[:_MAX_KEY_CHARS]!r} ({biggest_size / 1e6:,.1f} MB)"
+    return f"one of its keys is {biggest_key[:_MAX_KEY_CHARS]!r}" if biggest_key else ""
 
 
 async def _hottest_key(fleet: Asker, name: str, slot: int) -> str:
@@ -149,7 +154,7 @@ async def _hottest_key(fleet: Asker, name: str, slot: int) -> str:
     options = f"METRICS 1 CPU COUNT 1 DURATION {_HOTKEYS_SECONDS} SLOTS 1 {slot}".split()
     [earlier_results] = await fleet.ask(name, _HOTKEYS)
     if earlier_results is not None:
-        return ""  # either a user's results are there and must be kept, or the server is too old
+        return ""  # either the server has a user's HOTKEYS results, which must be kept, or it is too old
     [started] = await fleet.ask(name, ("HOTKEYS", "START", *options))
     if started != "OK":
         return ""
@@ -158,7 +163,8 @@ async def _hottest_key(fleet: Asker, name: str, slot: int) -> str:
         [hottest] = await fleet.ask(name, _HOTKEYS)
     finally:
         await fleet.ask(name, ("HOTKEYS", "STOP"), ("HOTKEYS", "RESET"))
-    match hottest:  # the last field of the only result lists the keys by CPU time, highest first
+    # The reply has a single result. The result's last field lists the keys by CPU time, highest first.
+    match hottest:
         case [[*_, "by-cpu-time-us", [str() as key, *_]]]:
             return key
     return ""
@@ -166,8 +172,9 @@ async def _hottest_key(fleet: Asker, name: str, slot: int) -> str:
 
 @dataclass
 class _NodeSizes:
-    """A node's number of `keys` by database and slot, and the estimated `sizes` of its slots.
+    """The key counts and sizes of one node's slots.
 
+    `keys` has the number of keys, by database and then by slot. `sizes` has the estimated bytes, by slot.
     `used` is the total size of all keys according to INFO. It is 0 if the sizes are exact or INFO is denied.
     """
 
@@ -192,7 +199,7 @@ class _NodeSizes:
         if not self.has_total:
             return False
         estimate = self.sizes.total() + overhead * self._key_count
-        tolerance = _TOLERATED_SHARE * self.used + _TOLERATED_KEY_BYTES * self._key_count
+        tolerance = _TOLERATED_SHARE * self.used + _TOLERATED_BYTES_PER_KEY * self._key_count
         return abs(self.used - estimate) > tolerance
 
     @property
@@ -201,7 +208,10 @@ class _NodeSizes:
 
 
 def _min_overhead(nodes: Sequence[_NodeSizes]) -> int:
-    """Return the lowest overhead of any node. Others may still hold memory of keys that have moved away."""
+    """Return the lowest overhead per key of any node.
+
+    A node with a higher overhead may still hold the memory of keys that have moved away.
+    """
     return min((node.overhead for node in nodes if node.has_total), default=0)
 
 

@@ -1,10 +1,12 @@
 """Empties the disks of retired nodes, and stops their servers with the user's command.
 
-A reset server answers CLUSTERDOWN, and many clients look for another node only once it is gone. Its disk has
-to be empty first, or it would claim the slots of its old keys at its next start.
+A reset server answers CLUSTERDOWN, and many clients look for another node only once that server has stopped.
+The server's disk has to be emptied first. Otherwise the server would load its old keys at its next start, and
+claim their slots.
 
-A reset changes a node's ID. So a later run recognizes a retired server by its address under `retire`, and by
-having no keys, slots or peers, although it has had peers since it started.
+A reset changes a node's ID, so a later run cannot recognize a retired server by its ID. Instead, the server's
+address must be listed under `retire`, and the server must have no keys, slots or peers. It must also have had
+peers at some time since it started.
 """
 
 from __future__ import annotations
@@ -45,15 +47,16 @@ class RetiredServers:
         self._run = run
         self._command = run.request.stop
         self._nodes = {node.name: node for node in addressed_entries(run.request.topology)}
-        self._handled: dict[str, str] = {}  # the label of each server that this run has handled, by name
+        # The servers that this run has handled. A server's label is its name or its address, for the report.
+        self._handled_label_by_name: dict[str, str] = {}
         self._stopped: set[str] = set()
-        self._occupied: set[str] = set()
+        self._occupied: set[str] = set()  # the entries under `retire` where another server may be running
         self._problems: list[Problem] = []
 
     def report(self) -> StopReport:
-        """Return which servers were stopped, which still run, and for which the command is due."""
+        """Return the servers that were stopped, that still run, and that the command has yet to stop."""
         labels = {name: name for name in self._run.members.leaving.empty}
-        labels.update(self._handled)
+        labels.update(self._handled_label_by_name)
         running = tuple(label for name, label in labels.items() if name not in self._stopped)
         due = {}
         if self._command is not None:
@@ -62,13 +65,13 @@ class RetiredServers:
         return StopReport(stopped=stopped, running=running, due=due)
 
     def check_command(self) -> None:
-        """Refuse a command that would stop a member, and warn about the servers that it has to spare."""
+        """Refuse a stop command that would also stop a member. Warn about the servers that it must skip."""
         run = self._run
         if self._command is None:
             return
 
         def resolved(nodes: Iterable[Node]) -> list[Node]:
-            # The topology may have two names for one machine.
+            # Compare IP addresses, because the topology may have two names for one machine.
             return [node._replace(host=run.fleet.ip(node.name)) for node in nodes]
 
         retiring = resolved(self._nodes[name] for name in chain(*self._due_groups()))
@@ -77,7 +80,10 @@ class RetiredServers:
         run.warn(_occupied_warning(name) for name in run.members.leaving.occupied if name in self._nodes)
 
     def next_work(self) -> Work | None:
-        """Return the work that stops the servers an earlier run has left. Raises if any stop has failed."""
+        """Return the work that stops the servers that an earlier run left running, or None if there are none.
+
+        Raises an error if any stop has failed.
+        """
         raise_problems(self._problems)
         return self._resume if self._due_groups() else None
 
@@ -92,8 +98,9 @@ class RetiredServers:
         if self._command is None:
             return []
         leaving = self._run.members.leaving
-        self._occupied.update(leaving.occupied)  # later looks skip a server that did not answer
-        retired = {*leaving.empty, *self._handled}
+        # Remember the occupied entries, because later looks skip a server that did not answer.
+        self._occupied.update(leaving.occupied)
+        retired = {*leaving.empty, *self._handled_label_by_name}
         retired.update(leaver.name for leaver in leaving.leavers if leaver.node)
         lines_and_names = ((tuple(self._command.argv(node)), name) for name, node in self._nodes.items())
         names_by_line = group_pairs(lines_and_names)
@@ -107,9 +114,10 @@ class RetiredServers:
         return groups
 
     async def empty_and_stop(self, disks: Mapping[str, Persistence]) -> None:
-        """Empty the disks, and stop each server as soon as it can be. `disks` are from before the resets.
+        """Empty the servers' disks, and stop each server as soon as possible.
 
-        A failed stop holds up neither the other servers nor the removal. `next_work` raises it afterward.
+        `disks` has each server's persistence state from before its reset. A failed stop holds up neither the
+        other servers nor the removal. `next_work` raises the failure afterward.
         """
         run = self._run
         groups = self._due_groups()
@@ -119,17 +127,17 @@ class RetiredServers:
         leavers = (leaver for leaver in run.members.leaving.leavers if leaver.name in disks)
         addresses = {leaver.name: leaver.node.address for leaver in leavers if leaver.node}
         for name in disks:
-            self._handled[name] = name if name in self._nodes else addresses[name]
+            self._handled_label_by_name[name] = name if name in self._nodes else addresses[name]
         for name in due:
-            self._handled[name] = name
-        # `_stop` empties the disks of the servers that are due.
+            self._handled_label_by_name[name] = name
+        # Empty only the disks of the servers that are not due to stop. `_stop` empties the other disks.
         other_disks = [disk for name, disk in disks.items() if name not in due]
         writes = [persist(run.fleet, disk, disk.commands_after_reset) for disk in other_disks]
         warnings_by_disk = await asyncio.gather(*writes)
         for warnings in warnings_by_disk:
             run.warn(warnings)
         if self._command:
-            # Later looks would wait for these servers to come back.
+            # Mark these servers as away. Otherwise later looks would wait for them to come back.
             run.members = run.members._replace(away=run.members.away.union(due))
             stops = [self._stop(self._command, names, disks) for names in groups]
             problems_by_group = await asyncio.gather(*stops)
@@ -174,7 +182,7 @@ class RetiredServers:
 
 
 async def _empty_disk(fleet: Asker, name: str, disk: Persistence | None) -> Problem | None:
-    """Empty a server's files, or return why that failed. There is no `disk` if an earlier run reset it."""
+    """Empty a server's files, or return why that failed. `disk` is None if an earlier run did the reset."""
     try:
         if disk:
             problems = await persist(fleet, disk, disk.commands_after_reset)
@@ -191,13 +199,13 @@ async def _empty_disk(fleet: Asker, name: str, disk: Persistence | None) -> Prob
         return None
     problem = problem._replace(message=f"{problem.message} Its stop command was not run.", exit=Exit.NODE)
     if problem.kind is Kind.KEYS_AT_RISK:
-        # A rerun could not tell that somebody else has written the files.
+        # The user has to stop the server, because a rerun could not tell that the user has written the files.
         return problem.with_remarks("then stop it yourself")
     return problem
 
 
 async def _why_not_stopped(fleet: Asker, before: View, until: float) -> str | None:
-    """Wait for a server to exit by `until` and to stay down. Return its state if it does not."""
+    """Wait for a server to exit by `until` and to stay down. Return None if it does, or else its state."""
     down_since: float | None = None
     while down_since is None or now() - down_since < _DOWN_SECONDS:
         try:
@@ -233,7 +241,7 @@ def _stop_problem(name: str, why_not_stopped: str | None, status: int | None, se
     server_state = why_not_stopped or "has stopped"
     message = f"the stop command for {name} {outcome}, {conjunction} the server {server_state}."
     hint = f"stop the server now, because its clients get CLUSTERDOWN. Or {fix}, and rerun"
-    if why_not_stopped == _RESTARTED:  # a rerun would take it for another server
+    if why_not_stopped == _RESTARTED:  # suggest no rerun: it would not recognize the restarted server
         hint = "stop its service or container now, because its clients get CLUSTERDOWN"
     elif why_not_stopped is None:
         hint = "see the command's output, and finish any other work of it by hand"

@@ -1,10 +1,12 @@
 """`--take-over`, the first stage of `--rebalance`: promotes the replicas of permanently lost primaries.
 
 The operator has to confirm that these primaries are down, because clusterboot cannot rule out a network
-partition. All nodes are polled again right before each step, and a node is not treated as dead if it answers
-or a member sees it. The replica that replaces a lost primary is its successor. Successors take over without a
-vote only until a majority of the primaries is up. The remaining successors are elected by that majority,
-because an election cannot split a cluster.
+partition. All nodes are polled again right before each step. A node is not treated as dead if it still
+answers, or if a member still sees it.
+
+The replica that replaces a lost primary is called its successor. Successors take over without a vote only
+until a majority of the primaries is up. That majority then elects the remaining successors, because an
+election cannot split a cluster.
 """
 
 from __future__ import annotations
@@ -60,7 +62,7 @@ class TakeoverStage:
         self._run = run
         self._topology = run.members.listed
         self._names = [node.name for node in self._topology.all_nodes]
-        self._gone: dict[str, str] = {}  # the nodes that --take-over declares lost: names by ID
+        self._gone: dict[str, str] = {}  # by ID, the name of each node that --take-over declares lost
         self._last_look = Look(views=Views(), away={})
 
     async def goal(self) -> Goal | None:
@@ -111,7 +113,7 @@ class TakeoverStage:
             ids = away_node_ids(self._topology, self._last_look.views, away, run.fleet.ip)
             advised = with_start_advice(away, ids, self._members(), has_retire=bool(self._topology.retire))
             raise NodeFailed(*advised.values())
-        # A lost node gets no entry under `retire` if it is back, or already has one.
+        # Add each lost node to `retire`, unless the node is back or already has an entry there.
         skipped = set(self._last_look.views.name_by_id)
         for entry in self._topology.retire:
             skipped.update(self._find_node(entry.name))
@@ -138,7 +140,10 @@ class TakeoverStage:
         run.record_look(views, self._last_look.away)
 
     def _add_unlisted_members(self, views: Views) -> list[str]:
-        """Add the members that only `views` show to the fleet, and return their addresses as their names."""
+        """Add to the fleet the members that appear in `views` but not in the topology.
+
+        Returns the names of the added members. Each member's name is its address.
+        """
         fleet = self._run.fleet
         asked = self._addresses_of(self._topology.all_nodes)
         unlisted = set()
@@ -163,7 +168,7 @@ class TakeoverStage:
         return addresses
 
     def _members(self) -> Views:
-        """Return the nodes that know a lost node. The rest may be new or belong to another cluster."""
+        """Return the nodes that know a lost node. Any other node may be new or belong to another cluster."""
         views = self._last_look.views
         names = set()
         for name, view in views.items():
@@ -207,7 +212,7 @@ class TakeoverStage:
     async def _remaining_steps(self) -> list[TakeOver]:
         """Look again, and return the remaining takeovers. Raises Refused if a lost node may be running."""
         timeout = max((view.node_timeout for view in self._members().values()), default=0.0)
-        # The other nodes keep seeing a dead node until the node timeout expires.
+        # Wait for the members to notice, because they keep seeing a dead node until the node timeout expires.
         error = await poll_while(self._still_seen_error, seconds=2 * timeout, pause=_POLL_SECONDS)
         if error:
             raise error
@@ -233,10 +238,10 @@ class TakeoverStage:
     async def _still_seen_error(self) -> Refused | None:
         """Look again, and return a refusal if members still see a lost node.
 
-        If the node itself is still running, the refusal is raised instead.
+        If the lost node itself turns out to be running, a refusal is raised instead of returned.
         """
         await self._look()
-        # A node that comes back after it was replaced becomes a replica of its successor.
+        # Skip the nodes that have been replaced. If such a node comes back, it replicates its successor.
         replaced = {done.step.peer for done in self._run.actor.done if isinstance(done.step, TakeOver)}
         for node_id, name in self._gone.items():
             if name in replaced:
@@ -296,7 +301,8 @@ class TakeoverStage:
         why_not_serving = partial(self._disagreement, serving=True)
         await poll_while(why_not_serving, seconds=seconds, pause=_POLL_SECONDS)
         run.rebalance.unfinished = None
-        # Once there was a majority, other replicas may have been elected on their own.
+        # Also record the planned takeovers that this run did not have to send. Once a majority was up, those
+        # replicas may have been elected on their own.
         sent = {done.step.node for done in run.actor.done}
         members = self._members()
         for step in planned:
@@ -307,14 +313,14 @@ class TakeoverStage:
         await move_replicas(run.fleet, run.actor, run.boost, moves_back, members, run.deadline.note_progress)
         await run.boost.revert_borrowed({*empty_replicas, *members})
         await self._look()  # also confirms that the original settings are back
-        self._publish_goal()  # `result_so_far` reads it from the run
+        self._publish_goal()  # `result_so_far` reads the goal from the run
         run.rebalance.taken_over = result_so_far(run)
         run.set_goal(None)
         run.record_look(self._last_look.views, self._last_look.away)
         self._exclude_lost_nodes()
 
     async def _meet_members(self, successor: str) -> None:
-        """Have a replica meet any members that have forgotten it, as happens in an interrupted `detach`."""
+        """Have a replica meet any members that have forgotten it. An interrupted `detach` can cause that."""
         members = self._members()
         for member in lost_primaries.members_unaware_of(members[successor], members):
             await send_meet(self._run.fleet, sender=members[successor], receiver=member)
@@ -322,8 +328,8 @@ class TakeoverStage:
     def _empty_replicas(self) -> list[str]:
         """Return the replicas with no keys in their lost primary's slots.
 
-        They must not be elected. The rest of the shard, and the primary if it comes back, would sync from
-        them and lose their keys.
+        These replicas must not be elected. The rest of the shard would sync from the elected replica and lose
+        its keys. The same would happen to the lost primary if it came back.
         """
         names = []
         for primary in self._lost_primaries():
@@ -337,27 +343,32 @@ class TakeoverStage:
     def _move_back_steps(self, empty_replicas: Sequence[str]) -> list[Replicate]:
         """Return steps that move replicas back to the shard whose data they still have.
 
-        This applies to replicas that had just been moved to a primary that is lost and has no successor. With
-        the majority back, they would otherwise be elected and serve that primary's slots without the keys.
+        This applies to a replica that had just been moved to another primary, if that primary is now lost and
+        has no successor. Once a majority is up again, the replica would otherwise be elected. It would then
+        serve the lost primary's slots without their keys.
         """
         members = self._members()
         lost_ids = {primary.id for primary in self._lost_primaries()}
-        by_replid = {view.info.get("master_replid"): view.name for view in members.primaries if view.me.slots}
+        primary_by_replid = {
+            view.info.get("master_replid"): view.name for view in members.primaries if view.me.slots
+        }
         steps = []
         for name in empty_replicas:
             if name not in members or members[name].me.primary_id not in lost_ids:
                 continue
             replid = members[name].info.get("master_replid")
-            if replid in by_replid:
-                steps.append(Replicate(node=name, primary=by_replid[replid]))
+            if replid in primary_by_replid:
+                steps.append(Replicate(node=name, primary=primary_by_replid[replid]))
         return steps
 
     async def _disagreement(self, successor: str = "", *, serving: bool = False) -> str | None:
         """Return why the members do not yet agree on roles and slots, or None if they do.
 
-        If `successor` is given, that node must have become a primary. With `serving`, all members must also
-        serve clients and flag the lost nodes as failed, because only then can those nodes be removed. The
-        flags are not required if only one primary is left, because it never sets them.
+        If `successor` is given, that node must have become a primary.
+
+        With `serving`, all members must also serve clients, unless some slots are still unserved. They must
+        also flag the lost nodes as failed, because only then can the lost nodes be removed. The flags are not
+        required if only one primary is left, because a single primary never sets them.
         """
         await self._look()
         members = self._members()
@@ -365,8 +376,11 @@ class TakeoverStage:
             return f"{successor} is not elected yet"
         all_served = not self._lost_primaries()
         owners = [view for view in members.primaries if view.me.slots]
-        places = {view.id: view.me.assignment for view in members.values()}
-        if any(peer.id in places and peer.assignment != places[peer.id] for peer in members.lines):
+        assignment_by_id = {view.id: view.me.assignment for view in members.values()}
+        if any(
+            peer.id in assignment_by_id and peer.assignment != assignment_by_id[peer.id]
+            for peer in members.lines
+        ):
             return "some members do not know all roles yet"
         if not serving:
             return None
@@ -378,7 +392,7 @@ class TakeoverStage:
         return None
 
     def _flags_all_lost_nodes(self, view: View) -> bool:
-        """Return whether a member flags each lost node that it knows as failed, or as having no address."""
+        """Return whether a member flags the lost nodes as `fail` or `noaddr`, if it still lists them."""
         for node_id in self._gone:
             line = view.line_for(node_id)
             if line and line.flags.isdisjoint({"fail", "noaddr"}):
@@ -386,21 +400,21 @@ class TakeoverStage:
         return True
 
     def _publish_forecast(self, steps: Sequence[TakeOver]) -> None:
-        """Predict the whole run. Unlike the goal, this includes the retiring and the unlisted members."""
+        """Predict the whole run. Unlike the goal, the forecast includes retiring and unlisted members."""
         run = self._run
         listed = self._topology
         members = self._members()
-        retired: dict[str, RetireEntry] = {}
+        entry_by_id: dict[str, RetireEntry] = {}
         for entry in listed.retire:
             for node_id in self._find_node(entry.id or entry.name):
-                retired[node_id] = entry
+                entry_by_id[node_id] = entry
         leaving: dict[str, Node] = {}
         for name, view in members.items():
-            if view.id in retired and name not in listed.names:
-                node = retired[view.id].node or Node(name, host=view.ip, port=view.me.port)
+            if view.id in entry_by_id and name not in listed.names:
+                node = entry_by_id[view.id].node or Node(name, host=view.ip, port=view.me.port)
                 leaving[name] = node._replace(name=name)
         gone: dict[str, str] = {}
-        for node_id, entry in retired.items():
+        for node_id, entry in entry_by_id.items():
             if node_id not in members.name_by_id:
                 gone[node_id] = entry.name
         gone |= self._gone
@@ -413,7 +427,7 @@ class TakeoverStage:
         forecast = forecast_takeover(topology, views, away_name_by_id | gone, steps)
         run.rebalance.takeover_forecast = forecast
         if forecast.more_steps:
-            # A real run warns after its takeovers, so compare with the cluster at that point.
+            # Compare with the cluster as it will be after the takeovers, because a real run warns only then.
             taken_over = apply_steps(forecast.before, steps)
             warn_about_redundancy(run, topology, forecast._replace(before=taken_over))
 
@@ -441,7 +455,7 @@ class TakeoverStage:
         return places
 
     def _publish_goal(self, steps: Sequence[TakeOver] = ()) -> Goal:
-        """Set and return the goal of a run that stops here: the current members, with `steps` applied."""
+        """Set and return a goal that covers only this stage: the current members, with `steps` applied."""
         run = self._run
         views = self._last_look.views
         places = self._places_after(steps)
@@ -471,7 +485,8 @@ def _addresses_by_id(views: Views, member_ids: Container[str]) -> dict[str, set[
                 ip = view.ip
             addresses[peer.id].add((ip, peer.port))
         if view.me.primary_id and view.me.primary_id not in member_ids:
-            # If another server has taken the primary's address, only its replicas know where it was.
+            # Add the address that this replica uses for its primary. If another server has taken that
+            # address, only the primary's replicas still know it.
             host = view.info.get("master_host", "")
             port = to_int(view.info.get("master_port", ""))
             addresses[view.me.primary_id].add((host, port))
