@@ -1,7 +1,8 @@
 """Gives clients time to follow slots to their new owners.
 
-A client learns the new owner from MOVED. Once the old owner is reset or stopped, it gets an error instead.
-It also gets an error if the new owner has just restarted and the client has not reconnected to it yet.
+A client learns the new owner from a MOVED reply. Once the old owner is reset or stopped, the client gets an
+error instead. The client also gets an error if the new owner has just restarted and the client has not
+reconnected yet.
 """
 
 from __future__ import annotations
@@ -20,10 +21,12 @@ from clusterboot.wire.node_commands import is_own_command
 from clusterboot.wire.replies import Command, Rejected, Reply
 
 _ERRORSTATS: Command = ("INFO", "errorstats")  # since 6.2
-# Only an application opens more connections than this, and listing them would block the node.
+# If a node has more connections than this, assume that it has clients and skip CLIENT LIST. Only an
+# application opens so many connections, and listing them would block the node.
 _MAX_LISTED_CLIENTS = 1000
-# Clients back off while a node is down or loading. GLIDE pauses for up to 3.8 s between attempts, and fails
-# the calls that are redirected to that node in the meantime.
+# Seconds that clients may need to reconnect to a node, because they back off while the node is down or
+# loading. GLIDE pauses for up to 3.8 s between attempts. During a pause, it fails the calls that are
+# redirected to that node.
 _RECONNECT_SECONDS = 5.0
 
 Usage = Mapping[str, Mapping[str, str]]
@@ -31,7 +34,10 @@ Usage = Mapping[str, Mapping[str, str]]
 
 
 async def read_usage(fleet: Asker, names: Iterable[str]) -> Usage:
-    """Return the nodes' usage so far. A change reveals clients that connect for each request."""
+    """Return the nodes' usage so far.
+
+    A change between two readings reveals clients that open a new connection for each request.
+    """
 
     def is_application_stat(field: str) -> bool:
         command = field.removeprefix("cmdstat_")
@@ -56,7 +62,8 @@ async def wait_until_unused(
 ) -> bool:
     """Wait until these nodes have redirected no client for `quiet_seconds`; return whether they had clients.
 
-    There is no wait unless a client is connected, is being redirected, or has used a node since `earlier`.
+    There is no wait unless a client is connected, is being redirected, or has used a node since the usage in
+    `earlier` was read.
     """
     names = tuple(names)
     start = now()
@@ -65,26 +72,26 @@ async def wait_until_unused(
         replies = await asyncio.gather(*(_ask_or_none(fleet, name, _ERRORSTATS) for name in names))
         return [parse_fields(reply).get("errorstat_MOVED", "") for reply in replies]
 
-    counts = await read_moved_counts()
-    connected = await asyncio.gather(*(_may_have_clients(fleet, name) for name in names))
-    if not any(connected):
+    moved_counts = await read_moved_counts()
+    have_clients = await asyncio.gather(*(_may_have_clients(fleet, name) for name in names))
+    if not any(have_clients):
         await asyncio.sleep(2 * POLL_SECONDS)
         was_used = False
         if earlier:
             usage = await read_usage(fleet, names)
             was_used = usage != {name: earlier[name] for name in names}
         if not was_used:
-            latest = await read_moved_counts()
-            if latest == counts:
+            latest_counts = await read_moved_counts()
+            if latest_counts == moved_counts:
                 return False
     report(Note(f"waiting up to {duration(max_seconds)} for clients to leave {join_few(names)}"))
     quiet_since = start
     end = start + max_seconds
     while now() < min(quiet_since + quiet_seconds, end):
         await asyncio.sleep(POLL_SECONDS)
-        latest = await read_moved_counts()
-        if latest != counts:
-            counts = latest
+        latest_counts = await read_moved_counts()
+        if latest_counts != moved_counts:
+            moved_counts = latest_counts
             quiet_since = now()
     return True
 

@@ -62,7 +62,7 @@ def _in_braces(word: str) -> str:
 
 
 def check_interpreter(path: str) -> None:
-    """Raise UsageError if a script cannot start without a shell, because of its first line."""
+    """Raise UsageError if a script's first line does not name an interpreter that can run the script."""
     try:
         with Path(path).open("rb") as file:
             start = file.read(256)
@@ -88,7 +88,8 @@ async def run_command(
 ) -> int | None:
     """Run a command, and return its exit status. After `seconds`, terminate it and return None.
 
-    If this coroutine is canceled, the command continues in the background.
+    If this coroutine is canceled, the command continues in the background. For `descriptors`, see
+    `_start_command`.
     """
     process = _start_command(argv, descriptors)
 
@@ -106,13 +107,16 @@ async def run_command(
 def _start_command(argv: Sequence[str], descriptors: Sequence[int]) -> subprocess.Popen[bytes]:
     """Start the user's command, and make it ignore Ctrl-C.
 
-    An interrupted command could leave the server stopped or half installed. The command does not get stdout,
-    which is for clusterboot's result, or stdin, which a calling script may be reading in a loop.
+    An interrupted command could leave the server stopped or half installed.
+
+    The command does not get clusterboot's stdout, because stdout is for clusterboot's result. It does not get
+    stdin either, because a calling script may be reading stdin in a loop.
 
     A wrapper process keeps `descriptors` open while the command runs. The command cannot do that itself,
-    because ssh and sudo close descriptors, and a newly started server must not inherit them.
+    because ssh and sudo close descriptors. Also, a server that the command starts must not inherit them.
     """
-    # The new process inherits the ignored signals. This process gets its handlers back right after the start.
+    # Ignore these signals while the new process starts, so that it inherits that setting. This process gets
+    # its handlers back right afterward.
     signums = (signal.SIGINT, signal.SIGQUIT, signal.SIGHUP)
     old_handlers = {}
     for signum in signums:

@@ -23,19 +23,19 @@ if TYPE_CHECKING:
     from clusterboot.wire.traffic import OnExchange
 
 T = TypeVar("T")
-# The helper process (`control/helper`) reverts node settings if a command is killed. It also steps in this
-# many seconds after the command's time limit, in case the command is suspended (SIGSTOP).
+# The helper process (`control/helper`) reverts node settings if a command is killed. The helper also reverts
+# them this many seconds after the command's time limit, in case the command is suspended (SIGSTOP).
 _HELPER_GRACE_SECONDS = 10.0
 # Seconds allowed for connecting if clusterboot's startup used up all the time.
 _MIN_CONNECT_SECONDS = 0.25
-# Connections time out earlier than the run: by `_MARGIN_SHARE` of the run's time, but by no more than
-# `_MAX_MARGIN_SECONDS`.
+# Connections time out a little earlier than the run. The margin is `_MARGIN_SHARE` of the run's time, but no
+# more than `_MAX_MARGIN_SECONDS`.
 _MARGIN_SHARE = 0.1
 _MAX_MARGIN_SECONDS = 3.0
 
 
 class TimeLimits(NamedTuple):
-    """The user's limit for a run, and the time to wait for temporary problems to clear, in seconds."""
+    """The user's limits in seconds: `timeout` for the whole run, `wait` for temporary problems to clear."""
 
     timeout: float | None = None
     wait: float = 0.0
@@ -70,14 +70,14 @@ class Access(NamedTuple):
         return {password for _, password in self.credentials.values() if password}
 
     def with_heal_advice(self, problems: tuple[Problem, ...]) -> tuple[Problem, ...]:
-        """Return `problems`. If a fault has caused them, their only advice is to heal the cluster."""
+        """Return `problems`. If a fault has caused them, replace their advice with a hint to heal."""
         node_has_failed = any(problem.exit is Exit.NODE for problem in problems)
         if node_has_failed and self.needs_healing:
             return tuple(problem.with_hint(f"run '{HEAL}'", commands=(HEAL,)) for problem in problems)
         return problems
 
     def credential(self, node: Node) -> Credential:
-        """Return a node's credential. A node known only by its ID gets the most common one."""
+        """Return a node's credential. A node known only by its ID gets the credential that most nodes use."""
         if node.name in self.credentials:
             return self.credentials[node.name]
         names = (member.name for member in self.topology.nodes if member.name in self.credentials)
@@ -86,7 +86,7 @@ class Access(NamedTuple):
         return most_common
 
     def helper(self, time_limit: float, log: LogFile | None, *, heartbeats: bool = False) -> HelperClient:
-        """Return the client of the helper process for a command with this time limit."""
+        """Return a client for the helper process. `time_limit` is the command's time limit in seconds."""
         from clusterboot.core.control.helper_client import HelperClient
 
         seconds = time_limit + _HELPER_GRACE_SECONDS
@@ -109,8 +109,8 @@ def load_access(
 ) -> Access:
     """Read a topology file and its nodes' passwords. A `strategy` overrides the one in the file.
 
-    `check` raises UsageError if an option conflicts with the topology. After it, `ask_password` supplies the
-    password for nodes that have none. `on_start` is as for `read_with_deadline`.
+    `check` raises UsageError if an option conflicts with the topology. If that check passes, `ask_password`
+    supplies the password for nodes that have none. `on_start` is as for `read_with_deadline`.
     """
     from clusterboot.disk.topology_file import read_passwords, security_warnings
 
@@ -130,9 +130,10 @@ def load_access(
 def read_with_deadline(
     file: Path, limits: TimeLimits, on_start: Callable[[Deadline], None] | None = None
 ) -> tuple[Topology, Deadline]:
-    """Read a topology, and return it with the run's deadline, which `on_start` gets before the reading.
+    """Read a topology, and return it with the run's deadline.
 
-    Without a timeout, the clock starts after reading, because the topology may come from a slow program.
+    `on_start` is called with the deadline before the topology is read. Without a timeout, the clock starts
+    only after the topology has been read, because the topology may come from a slow program.
     """
     from clusterboot.disk.topology_file import STDIN, read
 
@@ -159,7 +160,8 @@ async def open_fleet(
     """
     import asyncio
 
-    # The clock runs while redis-py is imported, which takes seconds on a busy machine.
+    # Note the time before the import, so that the import counts toward `seconds`. Importing redis-py takes
+    # seconds on a busy machine.
     clock = asyncio.get_running_loop().time
     start = clock()
     from clusterboot.wire.client import Fleet

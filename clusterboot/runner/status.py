@@ -16,7 +16,10 @@ if TYPE_CHECKING:
 
 
 class StatusReader:
-    """Looks at all nodes of a cluster. With `for_clients`, it also checks what only applications notice."""
+    """Looks at all nodes of a cluster.
+
+    With `for_clients`, it also checks for problems that only applications would notice.
+    """
 
     def __init__(
         self, access: Access, *, for_clients: bool = True, on_exchange: OnExchange | None = None

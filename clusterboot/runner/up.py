@@ -23,7 +23,7 @@ OpenReporter = Callable[[], AbstractContextManager["Reporter"]]
 
 
 class UpJob(NamedTuple):
-    """What is known about a run before it connects. `UpRequest` describes the fields from `wait` on."""
+    """What is known about a run before it connects. For `wait` and the later fields, see `UpRequest`."""
 
     access: Access
     rebalance: bool
@@ -47,7 +47,10 @@ def check_rebalance(topology: Topology) -> None:
 
 
 def new_job(access: Access, limits: TimeLimits, *, rebalance: bool, dry_run: bool) -> UpJob:
-    """Return a job with default options. Without a timeout, a rebalance may run while it makes progress."""
+    """Return a job with default options.
+
+    If `limits` has no timeout, a rebalance may run for as long as it makes progress.
+    """
     job = UpJob(access, rebalance=rebalance, dry_run=dry_run, wait=limits.wait, warnings=access.warnings)
     if not rebalance:
         return job
@@ -79,7 +82,7 @@ async def run_up(
     access = job.access
     deadline = access.deadline
     # The helper process reverts node settings if this run dies or hangs. A run without an overall time limit
-    # sends it heartbeats to show that it is still working.
+    # sends heartbeats to the helper, to show that the run is still working.
     helper = access.helper(deadline.seconds, log, heartbeats=not deadline.bounded)
     if not job.dry_run:
         helper.launch()
@@ -95,7 +98,7 @@ async def run_up(
         helper.kill_if_unused()
     if job.dry_run or result.verdict.ready:
         return result
-    # This happens only if a node's memory is full.
+    # `up` returns without a Ready cluster only if a node's memory is full.
     not_ready_error = error_from(result.verdict.reasons)
     not_ready_error.partial_result = result
     raise not_ready_error
@@ -120,13 +123,13 @@ async def _run_connected(
         stages = Rebalance
     topology = job.access.topology
     with open_reporter() as report:
-        # Earlier versions recorded the original values of lowered settings on disk. Store these values on the
-        # nodes instead, as marks (see `nodes/borrowed`).
+        # Earlier versions of clusterboot recorded the original values of lowered settings on disk. Store
+        # these values on the nodes instead, as marks (see `nodes/borrowed`).
         recorded = records.lowered_settings(topology)
         if recorded and not job.dry_run:
             marked = await set_marks(fleet, recorded)
             records.forget_lowered_settings(topology, marked)
-            recorded = {}  # any node that still has no mark has rejected it
+            recorded = {}  # any node that still has no mark has rejected the mark
         request = UpRequest(
             topology=topology,
             fleet=fleet,

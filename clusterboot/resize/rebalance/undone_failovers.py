@@ -13,7 +13,10 @@ from clusterboot.errors import Kind, Problem, node_problem, warning
 
 
 class Candidate(NamedTuple):
-    """A replica and its primary before a move. `elected` means that a poll has seen it take over."""
+    """A replica and its primary, as they were before a move.
+
+    `elected` means that a poll has seen the replica take over.
+    """
 
     replica: View
     primary: View
@@ -21,7 +24,10 @@ class Candidate(NamedTuple):
 
 
 def lost_writes_problem(candidate: Candidate, views: Views) -> Problem | None:
-    """Return a problem if the replica took over, but is back under a primary that never synced from it."""
+    """Return a problem if the replica took over, but its old primary has since taken the shard back.
+
+    There is no problem if the old primary was a replica in between, and so has synced the newer writes.
+    """
     replica = views.get(candidate.replica.name)
     primary = views.get(candidate.primary.name)
     if replica is None or primary is None:
@@ -42,7 +48,7 @@ def lost_writes_problem(candidate: Candidate, views: Views) -> Problem | None:
 
 
 def _has_won_election(before: View, after: View) -> bool:
-    """Return whether most primaries have voted for a replica between two views of it."""
+    """Return whether most primaries have voted for a replica between the views `before` and `after`."""
     votes_after = to_int(after.cluster.get(VOTES, ""))
     votes_before = to_int(before.cluster.get(VOTES, ""))
     new_votes = votes_after - votes_before

@@ -25,14 +25,18 @@ class RestartLog:
         self._report = report
         self.changes: list[tuple[str, str]] = []
         self.warnings = Warnings(report)
-        self._losses: dict[str, Problem] = {}  # only the first node's warning about each loss
-        self._users_before_restart: set[str] = set()  # in use on the node that restarted last
-        self._unchecked: tuple[Setup, Setup] | None = None  # before and after a restart, until `check_losses`
+        # If several nodes lose the same thing, only the warning about the first node is kept.
+        self._losses: dict[str, Problem] = {}
+        # The users that were in use on the last restarted node, just before its restart.
+        self._users_before_restart: set[str] = set()
+        # That node's setup before and after its restart. `check_losses` compares and then clears them.
+        self._unchecked: tuple[Setup, Setup] | None = None
 
     async def before(self, view: View) -> Setup:
         """Return the setup of a node that is about to restart."""
         setup = await self._read(view)
-        # Clients that only read from this replica show up nowhere else once it has restarted.
+        # Find out now which users are in use on this node. If clients read only from this replica, no other
+        # node shows these clients after the restart.
         wanted = {view.name: setup.users}
 
         def ignore_warnings(_problems: Iterable[Problem]) -> None:
@@ -40,7 +44,7 @@ class RestartLog:
 
         in_use = await users_in_use(self._fleet, wanted, warn=ignore_warnings, seconds=0.0)  # one sample
         self._users_before_restart = in_use[view.name]
-        if view.me.is_replica:  # after a failover, its primary will log in to it as this user
+        if view.me.is_replica:  # after a failover, the former primary will log in to this node as masteruser
             self._users_before_restart.add(view.config.get("masteruser", ""))
         return setup
 
@@ -68,7 +72,8 @@ class RestartLog:
         needed = sorted(user for user in lost if user in all_in_use)
         unused = [user for user in lost if user not in needed]
         new_losses = restarts.loss_warnings(before, after, unused)
-        self._losses = new_losses | self._losses  # an earlier warning about the same loss wins
+        # If both dicts have a warning about the same loss, the earlier warning wins.
+        self._losses = new_losses | self._losses
         self.warnings.add(self._losses.values())
         raise_problems(restarts.lost_user_problem(before.view.name, user, lost[user]) for user in needed)
 

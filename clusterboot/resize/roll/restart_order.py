@@ -32,8 +32,10 @@ def restarted_nodes(
 ) -> frozenset[str]:
     """Return the nodes that need no restart, because they run the newest version and started after `since`.
 
-    If `named` is not empty, only those nodes are considered. Without `since`, the version alone decides, but
-    the result is empty if nodes were named or all run the same version. `since` and `now` are Unix times.
+    If `named` is not empty, only those nodes are considered. `since` and `now` are Unix times.
+
+    Without `since`, the version alone decides. In that case, the result is empty if `named` is not empty, or
+    if all nodes run the same version.
     """
     candidates = named or views
     versions = {name: _version(views[name]) for name in candidates}
@@ -55,10 +57,10 @@ def _version(view: View) -> tuple[bool, tuple[int, ...]]:
 
 
 def upgrade_note(view: View) -> str:
-    """Return a note on the setting that a node needs if its restart installs a newer server, or "" for none.
+    """Return a note on a setting that the node needs if its restart installs a newer server.
 
-    The node's current value of BUS_PROTECTED_MODE is ignored, because older versions that have the setting
-    use a different default.
+    Returns "" if no note is needed. The node's current value of BUS_PROTECTED_MODE is ignored, because older
+    versions that have the setting use a different default.
     """
     if view.kind == "valkey" or needs_unprotected_bus(view) or view.config.get("tls-cluster") == "yes":
         return ""
@@ -68,8 +70,9 @@ def upgrade_note(view: View) -> str:
 def plan_restarts(topology: Topology, views: Views, done: Collection[str]) -> tuple[Step, ...]:
     """Return all remaining steps, in order. The nodes in `done` need no restart.
 
-    A partly finished shard comes first. Shards without replicas come next, because their keys have to move to
-    other primaries, and those must not run an older version than the node that sends the keys.
+    A shard whose primary is done comes first, because that shard is partly finished. Shards without replicas
+    come next, because their keys have to move to other primaries. A primary that receives keys must not run
+    an older version than the node that sends them.
     """
     positions = {node.name: index for index, node in enumerate(topology.nodes)}
     replicas_by_primary: dict[str, list[str]] = {view.name: [] for view in views.primaries}
@@ -107,11 +110,13 @@ def _shard_steps(
 
 
 def _successor(replicas: list[str], views: Views, done: Collection[str], barred: Collection[str]) -> str:
-    """Return the replica to promote: one with the oldest version and, among those, one that is not barred.
+    """Return the replica to promote: one with the oldest version, and if possible not barred from elections.
 
-    An older replica cannot sync with a newer primary, unless only the patch level differs. A replica that has
-    yet to restart counts as the newest, since the restart may upgrade it. `barred` is from the start of
-    the run, because a restart drops a bar that was set at runtime.
+    The version comes first, because an older replica cannot sync with a newer primary, unless only the patch
+    level differs. A replica that has yet to restart counts as the newest, since the restart may upgrade it.
+
+    `barred` has the nodes that were barred at the start of the run. Their current views may not show the bar,
+    because a restart drops a bar that was set at runtime.
     """
     newest = max(_version(views[name]) for name in replicas)
 
@@ -161,7 +166,7 @@ def with_emptied_primary(topology: Topology, views: Views, name: str | None) -> 
         elif as_written and role == "primary":
             slots = node.slots
         nodes.append(node._replace(role=role, replica_of=primary, slots=slots))
-    # Unset `primaries`, or reaching that number could change the nodes' roles.
+    # Unset the number of `primaries`. Otherwise `up` could change the nodes' roles to reach that number.
     return topology._replace(nodes=tuple(nodes), primaries=None)
 
 
@@ -210,12 +215,13 @@ def restart_refusals(
 
 
 def _writes_refusal(blocked: Sequence[str], views: Views) -> Problem:
-    """Return the refusal for min-replicas-to-write, with the lines that turn it off and restore it."""
+    """Return the refusal for min-replicas-to-write, with commands to turn the setting off and restore it."""
     names = join_few(blocked)
     setting = "min-replicas-to-write"
     message = f"{names} would reject writes while a replica restarts, because of min-replicas-to-write."
     problem = refusal("writes-would-stop", message, blocked[0])
-    # A restarted replica has the value from its config file again, and is then promoted.
+    # The config files must change too. A restarted replica takes the value from its config file again, and
+    # is then promoted.
     hint = f"for these restarts only, set {setting} to 0, both in any config file that sets it and at runtime"
     if not all(setting in views[name].config for name in blocked):  # CONFIG is denied, so `call` would fail
         return problem.with_hint(f"{hint}. Note its value first, and restore it afterward")

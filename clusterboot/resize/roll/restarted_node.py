@@ -16,7 +16,7 @@ from clusterboot.wire.ask import INFO_PERSISTENCE, Asker
 from clusterboot.wire.replies import loading_problem
 
 _POLL_SECONDS = 0.1
-# Starting the server is safe, because it owns no slots and so no replica syncs from it.
+# This advice is safe, because the server owns no slots, and so no replica syncs from it.
 _START_STEP = "start it with its data (if it exits, see its log and 'clusterboot explain restart-failed')"
 _SERVER_STEPS = {
     Cause.NOT_LISTENING: f"{_START_STEP}, and make sure that your command starts the server again",
@@ -26,9 +26,10 @@ _SERVER_STEPS = {
 
 
 async def failed_command_problem(fleet: Asker, before: View, status: int) -> Problem:
-    """Return the problem for a command that failed, with the state in which it left the server."""
+    """Return the problem for a failed restart command. Its message says what state the server is in now."""
     problem, _ = await _why_not_back(fleet, before)
-    if problem and problem.cause is Cause.HUNG_UP:  # that may have been the connection to the old process
+    if problem and problem.cause is Cause.HUNG_UP:
+        # Ask again, because the connection that closed may have been the one to the old process.
         problem, _ = await _why_not_back(fleet, before)
     server_step = None
     hint = "fix the command (see its output), and finish its work on this node by hand"
@@ -68,7 +69,10 @@ def restart_problems(before: View, after: View, finished: Iterable[View]) -> Ite
 
 
 async def wait_until_back(fleet: Asker, before: View, seconds: float, report: Reporter) -> None:
-    """Wait until a server is a new process and has loaded its data, for as long as it makes progress."""
+    """Wait until a server is a new process and has loaded its data.
+
+    Raises NodeFailed after `seconds` without progress, or if a problem cannot clear on its own.
+    """
     deadline = Deadline(seconds, bounded=False)
     reported: set[str] = set()
     while True:

@@ -1,4 +1,4 @@
-"""Compares a node before and after its restart, which drops whatever was set only at runtime. Pure."""
+"""Compares a node before and after its restart. A restart drops whatever was set only at runtime. Pure."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from clusterboot.core.application.users import Lockout, Users, locked_out, name_
 from clusterboot.core.nodes.views import View
 from clusterboot.errors import Problem, node_problem, warning
 
-# CONFIG GET lists many settings under two names. These replacements lead from the alias to the usual name.
+# CONFIG GET lists many settings under two names. These replacements turn an alias into the usual name.
 _ALIASES = {
     "slave": "replica",
     "ziplist": "listpack",
@@ -31,13 +31,13 @@ _ACL_LIST = call_line(names=(), command="ACL LIST")
 
 
 class Setup(NamedTuple):
-    """All of a node's settings and users. Each is empty if the node does not show it."""
+    """All of a node's settings and users. `settings` or `users` is empty if the node does not show them."""
 
     view: View
     settings: Mapping[str, str]
     users: Users
 
-    def __repr__(self) -> str:  # the settings include passwords
+    def __repr__(self) -> str:  # leave out the settings, because they include passwords
         return f"Setup({self.view.name})"
 
 
@@ -80,14 +80,15 @@ def _usual_name(setting: str) -> str:
 
 
 def _setting_changes(before: Mapping[str, str], after: Mapping[str, str]) -> Iterator[str]:
-    # A setting that only one of two versions has is no change.
+    # Compare only the settings that exist both before and after. A new version may add or remove settings.
     changed = {name for name in before.keys() & after.keys() if before[name] != after[name]}
     for name in sorted(changed.difference(_ROLE_SETTINGS)):
         usual_name = _usual_name(name)
         is_alias = usual_name != name
         if is_alias and usual_name in before and usual_name in after:
             continue  # it is reported under its usual name
-        # A name with a dot belongs to a module, which may keep any kind of secret there.
+        # Hide the values of settings that may be secret. That includes every name with a dot, because such a
+        # setting belongs to a module, which may keep any kind of secret there.
         if may_be_secret(name) or re.search(r"\.|secret|token|seed", name):
             yield f"{name}: changed"
         else:
@@ -102,7 +103,7 @@ def lost_users(before: Setup, after: Setup) -> dict[str, Lockout]:
 
 
 def lost_user_problem(node: str, user: str, fault: Lockout) -> Problem:
-    """Return the reason to restart no more nodes."""
+    """Return the problem that stops the roll because a restart has locked out a user that clients need."""
     message = f"since its restart, {node} {fault} the user {user}, which clients are using."
     hint = f"copy the user's line from '{_ACL_LIST}' into the config file or aclfile of every node, and "
     hint += f"restart {node} again"
@@ -112,7 +113,8 @@ def lost_user_problem(node: str, user: str, fault: Lockout) -> Problem:
 def _partial_losses(before: Setup, after: Setup) -> Iterator[str]:
     """Yield the passwords and rules that the remaining users have lost. Clients may or may not need them."""
     signs = _KEY_AND_CHANNEL_SIGNS
-    if _same_version(before, after):  # each version prints the rules for commands in its own way
+    # Compare command rules only within one version, because each version prints them in its own way.
+    if _same_version(before, after):
         signs += _COMMAND_SIGN
     remaining = before.users.keys() & after.users.keys()
     remaining -= lost_users(before, after).keys()
@@ -131,7 +133,10 @@ def _partial_losses(before: Setup, after: Setup) -> Iterator[str]:
 
 
 def loss_warnings(before: Setup, after: Setup, users: Sequence[str]) -> dict[str, Problem]:
-    """Return warnings about the changes that are rarely intended, by what was lost. `users` were lost."""
+    """Return warnings about the changes that are rarely intended. Each dict key describes what was lost.
+
+    `users` are the users who can no longer log in.
+    """
     node = before.view.name
     restore_command_by_loss: dict[str, str] = {}
     for loss in _partial_losses(before, after):

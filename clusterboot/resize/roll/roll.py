@@ -1,9 +1,9 @@
 """An overview of `roll`, which restarts the nodes of a live cluster one at a time.
 
     look       the cluster must be Ready, and no other run may be active
-    save       keys that a node holds in slots that it does not serve, because a restart would delete them
-    step       fail over once the replica has its keys on disk, or restart a node with the user's command;
-               a former primary first redirects clients
+    save       rescue any keys that a node has outside the slots that it serves; a restart would delete them
+    step       either fail over to a replica, once that replica has its keys on disk, or restart a node with
+               the user's command; a former primary redirects its clients for a while before it restarts
     wait       until the server is a new process and has loaded its data, the cluster is Ready again, and the
                node's AOF is complete
     compare    the node's users and settings with those from before its restart
@@ -56,7 +56,7 @@ from clusterboot.wire.permissions import missing_permissions
 _QUICK_LOOK_SECONDS = 2.0
 # A former primary restarts once it has redirected no client for this many seconds.
 _QUIET_SECONDS = 5.0
-# After this many seconds, it restarts anyway.
+# If clients keep coming, the former primary restarts anyway after this many seconds.
 _MAX_REDIRECT_SECONDS = 10.0
 
 
@@ -64,11 +64,12 @@ _MAX_REDIRECT_SECONDS = 10.0
 class RollRequest:
     """The input for a run of `roll`.
 
-    `restart` runs the user's command for a node and returns its exit status. The file descriptors passed to
-    it stay open as long as the command runs, even if this run is killed.
+    `restart` runs the user's command for a node and returns the exit status. `restart` also takes file
+    descriptors, which stay open as long as the command runs, even if this run is killed.
 
     `seconds` is how long any wait may last without progress. Nodes that started after `since` count as done.
-    `time` returns the current time. Both use Unix timestamps. If `nodes` is not empty, only those restart.
+    `time` returns the current time. Both `since` and `time` use Unix timestamps. If `nodes` is not empty,
+    only those nodes restart.
 
     `helper` is a separate process that reverts settings if this process is killed while slots are moving.
     `save_value` and `record_added` are as for `up`. `lock` is set once this run has the cluster lock.
@@ -92,9 +93,9 @@ class RollRequest:
 async def roll(request: RollRequest) -> RollResult:
     """Restart all nodes that are not done yet, and return what was done.
 
-    Raises Refused before the first step unless the cluster is Ready and can do without each node in turn. If
-    anything seems wrong later, raises NodeFailed or OutOfTime before touching another node. The error's
-    `partial_result` holds the completed steps.
+    Raises Refused before the first step if the cluster is not Ready, or if it cannot spare one of the nodes
+    during that node's restart. If anything seems wrong later, raises NodeFailed or OutOfTime before touching
+    another node. The error's `partial_result` holds the completed steps.
     """
     result = RollResult(request.topology, steps=(), left=(), nodes=(), dry_run=request.dry_run)
     start = now()
@@ -140,7 +141,7 @@ async def roll(request: RollRequest) -> RollResult:
         warn = Warnings(request.report).add
         async with cluster_lock(request.fleet, views, warn) as lock:
             request = replace(request, lock=lock)
-            # Another run may have made changes since the first look, and may have been killed.
+            # Wait for Ready again. Since the first look, another run may have made changes and been killed.
             up_result = await _wait_until_ready(request)
             result = _with_up_result(result, up_result)
             views = await _current_views(request)
@@ -195,9 +196,9 @@ def _report_forecast(
 def _with_up_result(result: RollResult, up_result: UpResult) -> RollResult:
     """Return the result with the nodes and warnings from `up`, keeping earlier warnings about keys."""
     lasting = [problem for problem in result.warnings if problem.kind is Kind.KEYS_AT_RISK]
-    # `roll` caused the failovers itself.
+    # Drop the warnings about failovers, because `roll` caused the failovers itself.
     warnings = [problem for problem in up_result.warnings if problem.kind is not Kind.FAILOVER]
-    # A primary that `roll` empties gets its slots back.
+    # Drop the warnings about redundancy that was given up. A primary that `roll` empties gets its slots back.
     warnings = [problem for problem in warnings if problem not in up_result.given_up]
     warnings += [reason._replace(exit=Exit.DONE) for reason in up_result.verdict.reasons]
     return result._replace(nodes=up_result.nodes, warnings=_distinct(lasting + warnings))
@@ -211,10 +212,10 @@ def _distinct(problems: Sequence[Problem]) -> tuple[Problem, ...]:
 async def _save_unserved(
     request: RollRequest, result: RollResult, views: Views, *, dry_run: bool = False
 ) -> RollResult:
-    """Save any keys that a node holds in slots it does not serve, because newer servers drop them at startup.
+    """Save any keys that a node has outside the slots that it serves. Newer servers drop them at startup.
 
-    The keys move to their slot's owner, or to a file. No served slot moves. Raises NodeFailed if a node does
-    not report whether it has such keys, and Refused if some of them could not be saved.
+    The keys move to their slot's owner, or to a file. No slot that is being served changes its owner. Raises
+    NodeFailed if a node does not report whether it has such keys, and Refused if some keys were not saved.
     """
     unserved = await count_unserved_keys(request.fleet, views.values())
     if not unserved:
@@ -243,8 +244,8 @@ async def _check_steps(
     request: RollRequest, steps: Sequence[Restart | Failover], views: Views, log: RestartLog
 ) -> None:
     """Raise an error if anything forbids `steps`. Changes nothing."""
-    # If CONFIG is denied, min-replicas-to-write is unknown. INFO reports the number of good replicas only if
-    # that setting is in use, so assume that all of those replicas are required.
+    # If CONFIG is denied, min-replicas-to-write is unknown. But INFO reports the number of good replicas only
+    # if that setting is in use. So if INFO has that number, assume that all the good replicas are required.
     needed = {}
     for name, view in views.items():
         if "min-replicas-to-write" in view.config:
@@ -257,7 +258,7 @@ async def _check_steps(
     infos = ((name, ("INFO",)) for name in views)
     problems += await missing_permissions(request.fleet, failovers, infos)
     raise_problems(problems)
-    # A replica that restarts before it takes over may come back with other users.
+    # If a replica restarts before it takes over, do not check its users yet. The restart may change them.
     restarting = {step.node for step in steps if isinstance(step, Restart)}
     checkable_steps = [step for step in steps if step.node not in restarting]
     await check_users(request.fleet, request.topology, views, checkable_steps, log.warnings.add, acted=False)
@@ -294,21 +295,22 @@ async def _drain(
 ) -> tuple[RollRequest, Views]:
     """Move slots and clients off a node, and return the request and the views for its restart.
 
-    `usage` has the nodes that clients may still take for primaries.
+    `usage` has an entry for each node that clients may still treat as a primary.
     """
-    # The others have the keys during the restart. The node itself would refuse to shut down while it writes
-    # the AOF after a full sync.
+    # Wait until every node in the shard has a complete AOF. The other nodes hold the shard's keys during the
+    # restart. The restarting node would refuse to shut down while it writes its AOF after a full sync.
     shard = views.shard_of(views[step.node])
     await _wait_for_aofs(request, views.only(shard))
     if step.emptied:
-        # Read this again, because slots that the node has imported since count as usage.
+        # Read the usage again. The node may have imported slots since the last reading, and that would look
+        # like use by clients.
         usage = await read_usage(request.fleet, [step.node])
-        # This topology is also used after the restart. If the file calls for fewer primaries, `up` with the
-        # file's topology would turn the empty node into a replica.
+        # Put this topology in the request, so that it also applies after the restart. With the topology from
+        # the file, `up` would turn the empty node into a replica if the file calls for fewer primaries.
         topology = restart_order.with_emptied_primary(request.topology, views, step.node)
         request = replace(request, topology=topology)
         await _up(request, topology, rebalance=True)
-    if step.node not in usage:  # no client takes it for a primary
+    if step.node not in usage:  # no client treats the node as a primary, so there is nobody to wait for
         return request, views
     had_clients = await wait_until_unused(
         request.fleet,
@@ -319,7 +321,8 @@ async def _drain(
         report=request.report,
     )
     if had_clients:
-        # If the new primary has failed during the wait, this node may have the last copy of its keys.
+        # Check the cluster again. If the new primary has failed during the wait, the node that is about to
+        # restart may have the last copy of the shard's keys.
         await _up(request, request.topology)
         views = await _current_views(request)
     return request, views
@@ -333,9 +336,10 @@ async def _run_restart(
     log: RestartLog,
     record: Callable[[Restart], None],
 ) -> UpResult:
-    """Restart a node, `record` that once it is back, and return the cluster's state once it is Ready.
+    """Restart a node, wait until the cluster is Ready again, and return the cluster's state.
 
-    The node must come back with its old ID, and with the version of `finished`.
+    `record` is called with `step` as soon as the node is back. The node must come back with its old ID, and
+    with the same version as the nodes in `finished`.
     """
     before = views[step.node]
     setup = await log.before(before)
@@ -359,7 +363,8 @@ async def _run_restart(
         raise NodeFailed.of("restarted-too", message, node=step.node, hint=hint)
     await _wait_for_aofs(request, latest.only([step.node]))
     if started_without_aof(restarted) and not restarted.me.is_replica:
-        # No full sync rewrites its new AOF. Once it owns slots, it would seem to have lost its keys.
+        # Rewrite the node's new AOF now, because a primary gets no full sync that would do so. Without a
+        # rewrite, the node would seem to have lost its keys as soon as it owns slots.
         disk = await read_persistence(request.fleet, restarted)
         warnings = await persist(request.fleet, disk, [REWRITE_AOF])
         log.warnings.add(warnings)
@@ -372,9 +377,14 @@ async def _wait_for_aofs(request: RollRequest, views: Views) -> None:
 
 
 async def _refuse_other_run(request: RollRequest) -> None:
-    """Name another active run before its open slots or its stopped node are reported as the problem."""
+    """Raise Refused if another run is active.
+
+    This check comes first. Otherwise the other run's open slots, or a node that it has stopped, would be
+    reported as the problem.
+    """
     look = await look_at(request.fleet, request.topology.names, until=now() + _QUICK_LOOK_SECONDS)
-    with suppress(NodeFailed):  # the next look reports the node, and a real run still has to take the lock
+    # Ignore a node that fails here. The next look reports the node, and a real run must still take the lock.
+    with suppress(NodeFailed):
         other_run = await find_other_run(request.fleet, look.views)
         if other_run:
             raise Refused(other_run)
@@ -383,7 +393,7 @@ async def _refuse_other_run(request: RollRequest) -> None:
 async def _wait_until_ready(request: RollRequest) -> UpResult:
     """Wait until the cluster is Ready, which it may not be if an earlier run was killed.
 
-    Raises Refused if the cluster does not match the topology, so that `up` has to run first.
+    Raises Refused if the cluster does not match the topology. In that case, the user has to run `up` first.
     """
     preview = await _up(request, request.topology, dry_run=True)
     needs_rebalance = any(problem.kind is Kind.NEEDS_REBALANCE for problem in preview.warnings)
@@ -396,7 +406,7 @@ async def _wait_until_ready(request: RollRequest) -> UpResult:
         if not _can_roll(preview.verdict):
             raise errors.error_from(preview.verdict.reasons)
         return preview
-    # `had_work` includes settings that a killed run has left lowered.
+    # `had_work` is also true if a killed run has left settings lowered.
     if preview.had_work or not _can_roll(preview.verdict):
         return await _up(request, request.topology)
     return preview
@@ -423,7 +433,7 @@ async def _up(
         save_value=request.save_value,
         record_added=request.record_added,
         lock=request.lock,
-        served=ALL_SLOTS,  # or the first look would have refused
+        served=ALL_SLOTS,  # the first look refuses a cluster that does not serve all slots
     )
     stages = Rebalance if rebalance else NoRebalance
     if dry_run:
@@ -446,8 +456,8 @@ async def _restart(request: RollRequest, before: View) -> None:
         message = f"{name} was not restarted because it owns slots again after a failover."
         raise Refused.of("serves-again", message, node=name, hint="find out why its primary failed")
     [node] = (node for node in request.topology.nodes if node.name == name)
-    # The command keeps running if this run is killed. It keeps the lock's connections open, so that no other
-    # run can give the node slots while it restarts.
+    # The command keeps running if this run is killed. So pass on the lock's connections, which then stay open
+    # until the command ends. That way, no other run can give the node slots while it restarts.
     descriptors = request.lock.descriptors() if request.lock is not None else ()
     status = await request.restart(node, descriptors)
     if status:

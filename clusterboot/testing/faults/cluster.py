@@ -26,7 +26,7 @@ from clusterboot.wire.ask import Asker, ask_all, now, poll_while
 from clusterboot.wire.replies import Reply, as_list, as_strings
 
 POLL_SECONDS = 0.01
-# Seconds between two MEETs for one pair of nodes. A node sends it on its next tick, within 0.1 s.
+# Min seconds between two MEETs for one pair of nodes. A node sends a MEET on its next tick, within 0.1 s.
 _MEET_SECONDS = 0.25
 _WAITING_FOR_REPLY = "it was waiting for a node's reply"
 
@@ -48,7 +48,7 @@ class LocalCluster:
         self.waiting_for = _WAITING_FOR_REPLY
         self.changed = False
         self.warnings: list[Problem] = []
-        self._met_at: dict[tuple[str, str], float] = {}
+        self._last_meet_by_pair: dict[tuple[str, str], float] = {}
 
     def find_server(self, word: str) -> OwnServer:
         """Return the server with this name or address. Raises UsageError if there is none."""
@@ -63,13 +63,13 @@ class LocalCluster:
         return [name for name, server in self.servers.items() if server.state in states]
 
     def saved_line(self, name: str) -> Peer | None:
-        """Return a server's own line in its nodes.conf, which shows its last role if it is not running."""
+        """Return a server's own line in its nodes.conf. The line shows the last role of a stopped server."""
         with suppress(ValueError):
             return next(peer for peer in parse_nodes(self.servers[name].cluster_config) if peer.myself)
         return None
 
     def owner_name(self, views: Views, slot: int) -> str:
-        """Return the name of a slot's primary, even if it is not running. Raises Refused if there is none."""
+        """Return the name of a slot's primary, running or not. Raises Refused if no node owns the slot."""
         own_lines = {name: view.me for name, view in views.items()}
         for name in self.servers.keys() - views.keys():
             if saved_line := self.saved_line(name):
@@ -125,7 +125,7 @@ class LocalCluster:
             if reason:
                 await self._spread_news(shards.stale_lines(views))
                 for name, command in shards.corrections(views):
-                    with suppress(NodeFailed):  # the next look shows whether it has worked
+                    with suppress(NodeFailed):  # the next look shows whether the correction has worked
                         await self.fleet.ask(name, command)
             return reason
 
@@ -135,7 +135,8 @@ class LocalCluster:
     async def settle_for_clients(self) -> Views:
         """Like `settle`, but also wait until CLUSTER SLOTS lists every replica that is in sync.
 
-        A node omits a replica whose offset was 0 in its last ping, as it is during a full sync.
+        A node omits a replica from CLUSTER SLOTS if the replica's last ping reported an offset of 0. The
+        offset is 0 during a full sync.
         """
 
         async def find_omission(views: Views) -> str | None:
@@ -162,25 +163,29 @@ class LocalCluster:
             self.waiting_for = reason
 
     async def _spread_news(self, stale: Iterable[shards.Stale]) -> None:
-        """Have nodes send their state to the peers that have outdated lines, instead of at the next ping.
+        """Have each `subject` send a MEET to its `lister`, whose line about the subject is out of date.
 
-        Pings can be 7.5 s apart. A MEET carries the same header, also to a node that is already known.
+        Otherwise the lister would have to wait for the next ping, and pings can be 7.5 s apart. A MEET
+        carries the same header as a ping, and it can be sent to a node that is already known.
         """
         for lister, subject in stale:
             line = lister.line_for(subject.id)
-            # If their link is down, they exchange pings as soon as it is back.
+            # Skip the pair if its link is down. The two nodes exchange pings as soon as the link is back.
             if line is None or not line.healthy:
                 continue
             pair = (lister.name, subject.name)
-            last_met = self._met_at.get(pair, -inf)
+            last_met = self._last_meet_by_pair.get(pair, -inf)
             if now() >= last_met + _MEET_SECONDS:
-                self._met_at[pair] = now()
-                with suppress(NodeFailed):  # the next look shows it
+                self._last_meet_by_pair[pair] = now()
+                with suppress(NodeFailed):  # the next look reports a node that has failed
                     await send_meet(self.fleet, sender=subject, receiver=lister)
 
     @asynccontextmanager
     async def quick_syncs(self) -> AsyncIterator[Callable[[], Awaitable[None]]]:
-        """Turn off the 5 s wait before a full sync. Yield a function that does so for restarted servers."""
+        """Turn off the 5 s wait before a full sync on all running servers.
+
+        Yields a function that turns the wait off again. Call it after a server has restarted.
+        """
         boost = Boost(self.fleet, self.servers)
 
         async def borrow() -> None:
