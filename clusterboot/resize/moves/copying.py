@@ -5,7 +5,8 @@ importing on the target and to migrating on the source. Next, MIGRATE moves thei
 is set on the target, which gets a new epoch, and then on the source. While a slot is open, the source replies
 ASK for keys that it no longer has. See clusterCommand in cluster.c and cluster_legacy.c.
 
-Each step must be confirmed before the next is sent. To save round trips, the queries ride along with them.
+Each step must be confirmed before the next is sent. To save round trips, queries are sent in the same
+requests as these steps.
 """
 
 from __future__ import annotations
@@ -42,7 +43,7 @@ from clusterboot.wire.replies import (
     raise_errors,
 )
 
-# Max times that a window turns out to have new keys, after all its keys were moved.
+# Clients can create new keys after all listed keys have moved. A window fails after this many such rounds.
 _MAX_ROUNDS = 100
 
 ReportProgress = Callable[[Callable[[], Awaitable[int]]], AbstractAsyncContextManager[None]]
@@ -64,11 +65,11 @@ class WindowCopy:
         self._losses = TargetLosses(self._source, self._target, slots)
 
     async def move(self) -> None:
-        """Move the slots, except any that get `stuck`. They may already be open between the two nodes.
+        """Move the slots, except any that get `stuck`. The slots may already be open between the two nodes.
 
         Raises NodeFailed if a node rejects a command or does not answer. That leaves the slots open, or the
         new owner set on only one of the two nodes. `half_moved_slots.settle_slots` finishes the move later.
-        Also raises it, after the move, if the target has evicted keys.
+        Also raises NodeFailed after the move if the target has evicted keys.
         """
         await self._check_open_slots()
         await self._start_import()
@@ -80,7 +81,7 @@ class WindowCopy:
             raise NodeFailed(problem)
 
     async def _check_open_slots(self) -> None:
-        """Measure the keys of slots that were already open, and add slots with too big a key to `stuck`."""
+        """Measure the keys of slots that were already open. If a key is too big, add its slot to `stuck`."""
         source = self._source
         target = self._target
         opened = self._slots & (source.me.open_slots | target.me.open_slots)
@@ -95,7 +96,10 @@ class WindowCopy:
                     self._state.stuck[slot] = problem
 
     async def _start_import(self) -> None:
-        """Open the slots on the target, and note in which of them it has keys. No client goes there yet."""
+        """Open the slots on the target, and note the slots in which the target already has keys.
+
+        The source does not redirect any client to the target yet.
+        """
         fleet = self._fleet
         target = self._target
         slots = self._slots
@@ -141,7 +145,7 @@ class WindowCopy:
             [stats] = from_target
             self._losses.update(stats)
             listed = self._parse_listings(queries, replies)
-            # On Valkey, clients can start using a database that was not listed, at any time.
+            # On Valkey, clients can start using another database at any time. List it in the next round.
             unlisted = parse_keyspace(keyspace, source).keys() - databases
             if not listed and not unlisted:
                 return
@@ -226,17 +230,20 @@ class CopyMover:
             await WindowCopy(sender, slots).move()
 
     async def must_wait(self, source: View, old_target: View, target: View) -> bool:
-        """Return whether a window has to stay open after a failover, until the former target is back."""
+        """Return whether the window must stay open until `old_target` is back from its failover."""
         return target.id != old_target.id and claims_abandoned_imports(old_target)
 
     async def confirm_move(self, members: Successors, source: View, target: View, slots: Slots) -> None:
-        """Wait until all primaries know the new owner and its replicas have the keys, and update the pace."""
+        """Wait until all primaries know the new owner and the owner's replicas have the keys.
+
+        Then adjust the pace to the time that the replicas took.
+        """
 
         async def announce_owner_to(name: str) -> None:
-            # Skip the source, which already knows. It may also have taken some of these slots back since,
-            # and have keys in them.
+            # Skip the source, which already knows the new owner. The source may also have taken some of these
+            # slots back since the move, and may have keys in them.
             if name != source.name:
-                with suppress(NodeFailed):  # the next look shows whether it worked
+                with suppress(NodeFailed):  # the next poll shows whether the node has accepted the owner
                     await send_setslot(self.fleet, members.current(name), slots, "NODE", target.id)
 
         lag_seconds = await members.confirm_move(target, slots, announce_owner_to)

@@ -57,7 +57,8 @@ from clusterboot.wire.replies import as_strings
 WATCH_SECONDS = 3.0
 # Seconds between looks during that time.
 _LOOK_SECONDS = 0.5
-# Max seconds to wait for slot states that change only because gossip is still spreading.
+# Slot states can change merely because gossip is still spreading. A change after this many seconds of
+# watching is blamed on another tool.
 _MAX_WATCH_SECONDS = 15.0
 
 
@@ -71,12 +72,13 @@ async def settle_slots(
 ) -> bool:
     """Finish all open slots, and rescue keys that clients cannot reach. Returns whether there was any work.
 
-    If there was, the caller has to look at the nodes again. `views` belong to the members in `names`.
-    `unserved_keys` has each node's count of unreachable keys (from `count_unserved_keys`), if known. `served`
-    has the slots that had an owner earlier in the run, which are never assigned to a node without their keys.
+    If there was any work, the caller has to look at the nodes again. `views` belong to the members in
+    `names`. `unserved_keys` has each node's count of unreachable keys (from `count_unserved_keys`), if known.
+    `served` has the slots that had an owner earlier in the run. If such a slot has lost its owner and no
+    primary has its keys, this raises an error instead of assigning the slot.
 
     First waits for migration jobs, then watches for three seconds to see whether slots are still moving.
-    Raises Refused if they are, or if it is unclear which of a slot's keys are the valid ones. Raises
+    Raises Refused if slots are moving, or if it is unclear which of a slot's keys are the valid ones. Raises
     NodeFailed if a node does not answer.
     """
     waited = await wait_for_jobs(fleet, views, mover.warn)
@@ -111,7 +113,7 @@ async def finish_slots(
     for correction in todo.set_owners:
         await send_setslot(fleet, views[correction.node], correction.slots, "NODE", correction.owner_id)
     if todo.add_slots:
-        # A node may have hidden keys until it owned their slots.
+        # Look again, because a node may have hidden keys until it owned their slots.
         views = (await look_at(fleet, views)).all_views
     for move in todo.moves:
         await _reopen(fleet, views[move.node], views[move.peer], move.slots, mover)
@@ -128,17 +130,18 @@ async def finish_slots(
 async def _reopen(fleet: Asker, source: View, target: View, slots: Slots, mover: Mover) -> None:
     """Reopen unfinished slots on the source and the target, and remove outdated values from `source`."""
     await wait_for_state_ok(fleet, target)
-    # A replica that has replaced the target is not importing the slots.
+    # Set all slots to importing. A replica that has replaced the target is not importing them yet.
     await send_setslot(fleet, target, slots, "IMPORTING", source.id)
+    # On the source, skip the slots that are already migrating. SETSLOT would count as a write, and
+    # `outdated_keys` finds nothing after a write.
     stable_slots = slots - Slots.from_numbers(slot for slot, _ in source.me.migrating)
     await send_setslot(fleet, source, stable_slots, "MIGRATING", target.id)
-    # Only a promoted replica has outdated values, and it has no migrating slots. A source that still has them
-    # was not a replica, so it may have newer values. Valkey 8 replicates SETSLOT, so on Valkey all slots must
-    # be checked. Migrating slots are not set again above, because SETSLOT would count as a write, and
-    # `outdated_keys` finds nothing after a write.
+    # Only a promoted replica has outdated values. Normally, a promoted replica has no migrating slots, so
+    # check only the stable slots. A source with migrating slots was not a replica, and may have newer values.
+    # But Valkey 8 and later replicate SETSLOT, so on those versions all slots must be checked.
     replicates_setslot = source.kind == "valkey" and source.version.major >= 8
     suspect_slots = slots if replicates_setslot else stable_slots
-    with suppress(Refused):  # copying will find out again that neither value can be removed
+    with suppress(Refused):  # if neither value can be removed, the copy runs into the same refusal later
         await mover.conflicts.prefer_target(source, target, suspect_slots)
 
 
@@ -160,8 +163,8 @@ async def _drop_leftovers(fleet: Asker, views: Views, leftovers: Sequence[Leftov
 async def _assign_slots(fleet: Asker, views: Views, view: View, slots: Slots) -> None:
     """Assign unserved slots to a node, even if it lists another owner (ADDSLOTS would reject such slots).
 
-    The slots are set to importing first, which gives the node a new epoch, so that the other nodes accept
-    its claim (clusterCommand, SETSLOT NODE in cluster_legacy.c).
+    The slots are set to importing first, so that the node gets a new epoch when it claims them. The new epoch
+    makes the other nodes accept the claim (clusterCommand, SETSLOT NODE in cluster_legacy.c).
     """
     importing = Slots.from_numbers(slot for slot, _ in view.me.importing)
     for other in views.primaries:
@@ -177,10 +180,10 @@ async def _watch_for_moves(fleet: Asker, names: Collection[str]) -> Views:
     views = (await look_at(fleet, names)).all_views
     before = views
     calls_before = await _migrate_calls(fleet, views)
-    end = now() + WATCH_SECONDS
+    watch_until = now() + WATCH_SECONDS
     gossip_deadline = now() + _MAX_WATCH_SECONDS
     unsettled_at_start = open_slots(views) | disputed_slots(views)
-    while now() < end:
+    while now() < watch_until:
         await asyncio.sleep(_LOOK_SECONDS)
         views = (await look_at(fleet, names)).all_views
         new_calls = await _migrate_calls(fleet, views)
@@ -195,15 +198,15 @@ async def _watch_for_moves(fleet: Asker, names: Collection[str]) -> Views:
             hint = "wait for the other move to finish, then rerun the same command"
             raise Refused.of("slots-moving", message, hint=hint)
         if changed:
-            # The last changes of a killed run may still be spreading by gossip.
+            # Restart the watch. The last changes of a killed run may still be spreading by gossip.
             before = views
             calls_before = new_calls
-            end = now() + WATCH_SECONDS
+            watch_until = now() + WATCH_SECONDS
     return views
 
 
 async def _migrate_calls(fleet: Asker, views: Views) -> dict[str, str]:
-    """Return how many MIGRATEs each node with open slots has run, if it reports that."""
+    """Return the number of MIGRATE calls on each primary with open slots, or "" if it reports none."""
     names = [view.name for view in views.primaries if view.me.has_open_slots]
     return {name: await command_calls(fleet, name, "migrate") for name in names}
 
@@ -214,8 +217,9 @@ async def _count_unsettled_keys(
     """Count the keys in open and disputed slots on all primaries, across all databases.
 
     `unserved_keys` says how many keys each node has in slots that it does not own. If some of those keys are
-    not in open or disputed slots, all slots are counted on that node. This is a last resort: a node that
-    hides such keys reveals them only while their slot is importing, and saves nodes.conf for every SETSLOT.
+    not in open or disputed slots, all slots are counted on that node. Counting all slots is a last resort,
+    because some nodes hide the keys of slots that they do not own. Such a node reveals a slot's keys only
+    while the slot is importing, and it saves nodes.conf for every SETSLOT.
     """
     slots = open_slots(views) | disputed_slots(views)
 
@@ -232,7 +236,8 @@ async def _count_unsettled_keys(
     return {view.name: counts for view, counts in zip(views.primaries, counts_per_primary, strict=True)}
 
 
-# The TYPEs of the keys that make up a RediSearch 1 index. Each node has its own, regardless of its slots.
+# The TYPEs of the keys that make up a RediSearch 1 index. Each node has its own index keys, regardless of
+# which slots it owns.
 _INDEX_TYPES = frozenset({"ft_index0", "ft_invidx", "ft_tagidx", "numericdx", "trietype0"})
 # Max slots set to importing at one time.
 _BATCH_SLOTS = 32
@@ -249,7 +254,7 @@ async def drop_leftover(fleet: Asker, views: Views, leftover: Leftover, mover: M
         is_outdated = await _is_stale_replica(fleet, node, valid_on)
     rescuer = None if is_outdated else mover  # outdated keys are deleted without merging or saving them
     stuck: dict[int, Problem] = {}
-    # The slots have to be set to importing from some node. Avoid naming the owner, because if this run is
+    # SETSLOT IMPORTING has to name some node as the source. Avoid naming the owner, because if this run is
     # killed, the slots would look like an unfinished move.
     uninvolved = (view for view in views.primaries if view not in (node, *valid_on))
     known_ids = (view.id for view in uninvolved if node.line_for(view.id))
@@ -259,7 +264,7 @@ async def drop_leftover(fleet: Asker, views: Views, leftover: Leftover, mover: M
     while remaining:
         batch, remaining = remaining.take(_BATCH_SLOTS)
         try:
-            # Otherwise the node would reply MOVED.
+            # Set the slots to importing, or the node would reply MOVED to commands on their keys.
             await send_setslot(fleet, node, batch, "IMPORTING", source_id)
             databases = await read_keyspace(fleet, node)
             for database in databases:
@@ -273,7 +278,7 @@ async def drop_leftover(fleet: Asker, views: Views, leftover: Leftover, mover: M
 async def _drop_keys(
     fleet: Asker, node: View, valid_on: Sequence[View], database: int, slots: Slots, rescuer: Mover | None
 ) -> dict[int, Problem]:
-    """Delete the keys of `slots` in one database, after `rescuer` has merged or saved those that differ.
+    """Delete the keys of `slots` in one database. `rescuer` first merges or saves keys that differ.
 
     Without a `rescuer`, no key is compared or saved. Returns the slots in which a key has to stay, with the
     reason. RediSearch indexes are kept.
@@ -282,29 +287,29 @@ async def _drop_keys(
     remaining = list(slots)
     while remaining:
         replies = await ask_in_db(fleet, node.name, database, *getkeys_commands(remaining, _BATCH_KEYS))
-        slots_by_key: dict[str, int] = {}
+        slot_by_key: dict[str, int] = {}
         for slot, reply in zip(remaining, replies, strict=True):
             for key in as_strings(reply):
-                slots_by_key[key] = slot
-        kinds = await ask_per_key(fleet, node.name, database, "TYPE", list(slots_by_key))
-        keys = [key for key, kind in zip(slots_by_key, kinds, strict=True) if kind not in _INDEX_TYPES]
+                slot_by_key[key] = slot
+        kinds = await ask_per_key(fleet, node.name, database, "TYPE", list(slot_by_key))
+        keys = [key for key, kind in zip(slot_by_key, kinds, strict=True) if kind not in _INDEX_TYPES]
         if rescuer is not None:
             owner = valid_on[0]
             differing = await _differing_keys(fleet, node, valid_on, database, keys)
             merged = await rescuer.merge.add(node, owner, database, differing)
             for key in differing:
-                if key in merged or slots_by_key[key] in stuck:
+                if key in merged or slot_by_key[key] in stuck:
                     continue
                 try:
                     await rescuer.conflicts.save_and_remove(node, owner, database, key)
                 except Refused as refused:
-                    stuck[slots_by_key[key]] = refused.problems[0]
-        keys = [key for key in keys if slots_by_key[key] not in stuck]
+                    stuck[slot_by_key[key]] = refused.problems[0]
+        keys = [key for key in keys if slot_by_key[key] not in stuck]
         del_replies = await ask_per_key(fleet, node.name, database, "DEL", keys)
         if 1 in del_replies:  # DEL replies 1 for a key that existed
             note_progress()
         # Only a slot that has filled its batch can have more keys.
-        batch_sizes = Counter(slots_by_key[key] for key in keys)
+        batch_sizes = Counter(slot_by_key[key] for key in keys)
         remaining = [slot for slot in remaining if batch_sizes[slot] >= _BATCH_KEYS]
     return stuck
 
@@ -312,8 +317,8 @@ async def _drop_keys(
 async def _is_stale_replica(fleet: Asker, node: View, valid_on: Sequence[View]) -> bool:
     """Return whether `node` was a replica of one of `valid_on`, and has had no writes since.
 
-    If so, the node's secondary replication ID is that primary's current one. The node's offset is also still
-    the one at which it was promoted.
+    In that case, the node's secondary replication ID equals the current replication ID of its former primary.
+    The node's replication offset has also not changed since the node was promoted.
     """
     queries = [read_replication(fleet, view.name) for view in (node, *valid_on)]
     own, *others = await asyncio.gather(*queries)
@@ -351,7 +356,7 @@ async def _differing_keys(
 
 # A stuck job is canceled after this many seconds.
 _STUCK_SECONDS = 3.0
-# A job that runs for longer must belong to another tool, because a killed run's jobs take only a few seconds.
+# A killed run's jobs take only a few seconds. A job that runs for longer than this belongs to another tool.
 _FOREIGN_JOB_SECONDS = 20.0
 
 
@@ -359,8 +364,8 @@ async def wait_for_jobs(fleet: Asker, views: Views, warn: Warn = lambda problem:
     """Wait until no migration job is running. The jobs of a killed run finish on their own.
 
     Returns whether there were any jobs, in which case earlier views may show outdated owners. A stuck job is
-    canceled with a warning. Raises Refused if a job takes too long, or if a new job starts within three
-    seconds of the last one. Either means that another tool is moving slots.
+    canceled with a warning. Raises Refused if a job takes too long, or if a new job starts before the nodes
+    have been idle for three seconds. Either means that another tool is moving slots.
     """
     jobs = await running_jobs(fleet, views)
     first_ids = {job.id for job in jobs}
@@ -380,7 +385,7 @@ async def wait_for_jobs(fleet: Asker, views: Views, warn: Warn = lambda problem:
         stuck_ids = {job.id for job in jobs if job.stuck}
         has_working_job = ids != stuck_ids
         if has_working_job:
-            stuck_since = now()  # a stuck job may only be waiting for another job that is still working
+            stuck_since = now()  # restart the timer: a stuck job may only be waiting for the working job
         elif now() - stuck_since > _STUCK_SECONDS:
             # Any jobs that are left are stuck. If none are left, this cancels nothing.
             await cancel_jobs(fleet, jobs, views)

@@ -1,4 +1,4 @@
-"""A migration job (a task, in Redis terms) and its window, the batch of slots that it moves atomically."""
+"""Base classes for migration jobs, which Redis calls tasks. A job moves one "window" of slots atomically."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ from clusterboot.wire.replies import Command, Reply, raise_errors
 
 # A job is abandoned once a node has not answered for this many seconds.
 MAX_SILENT_SECONDS = 10.0
-# Seconds between retries until then.
+# Seconds between retries while a node does not answer.
 _RETRY_SECONDS = 0.1
 # After Ctrl-C, a job gets this many seconds to finish.
 _GRACE_SECONDS = 2.0
-# It is then canceled, and gets this many seconds to stop.
+# A job that has not finished by then is canceled, and gets this many seconds to stop.
 _CANCEL_SECONDS = 3.0
 
 
@@ -52,14 +52,14 @@ class JobPace(ABC):
         """Return how long a job should take if even the smallest job blocks its source for `blocked` seconds.
 
         Normally this is _GRACE_SECONDS, so that a job can still finish after Ctrl-C. A source with a lot of
-        data takes long to fork, so its jobs run longer, up to 10 s, to keep forks within 5% of the time.
+        data takes long to fork. Its jobs run longer, up to 10 s, so that forks take at most 5% of the time.
         """
         return min(10.0, max(_GRACE_SECONDS, 20 * blocked))
 
     def next_window(self, remaining: Sequence[int], keys: Mapping[int, int], served: int) -> Sequence[int]:
         """Return as many slots from the start of `remaining` as one job may move, at least one.
 
-        `served` is the number of slots that the target owns so far. Only key-by-key moves use it.
+        `served` is the number of slots that the target owns so far. Only `CopyPace.next_window` uses it.
         """
         return leading_slots(remaining[: self.slots], keys, limit=self.keys)
 
@@ -75,14 +75,14 @@ class JobPace(ABC):
         return NO_SLOTS
 
     def record_starvation(self, slots: int) -> None:  # noqa: B027  # only Valkey jobs can starve
-        """Adjust the pace after a job with this many `slots` starved (see `Window`)."""
+        """Adjust the pace after a starved job (see `Window`). `slots` is the job's number of slots."""
 
 
 class Window(ABC):
     """A batch of slots to move from their owner, `source`, to `target`, and the job that moves them.
 
-    `starved` means that the job could not finish, because it needs a gap in the writes to its slots and
-    clients never left one.
+    `starved` means that the job could not finish because clients never stopped writing. The job needs a gap
+    in the writes to its slots.
     """
 
     def __init__(self, fleet: Asker, source: View, target: View, slots: Slots) -> None:
@@ -94,7 +94,10 @@ class Window(ABC):
         self.starved = False
 
     async def run(self) -> Job:
-        """Run one job to completion. On cancellation or failure, cancel the job unless it finishes soon.
+        """Run one job to completion.
+
+        After NodeFailed, the job is canceled at once. If the caller is canceled, the job gets a moment to
+        finish, and is canceled only if it does not.
 
         Raises Refused if slots are open (a manual move is in progress) or belong to another job. Raises
         NodeFailed if a node rejects the job or does not answer.
@@ -104,7 +107,7 @@ class Window(ABC):
             await self.start()
             return await self.wait_for_end()
         except NodeFailed:
-            with suppress(NodeFailed):  # the next run finds the job
+            with suppress(NodeFailed):  # if the job cannot be canceled, the next run finds it
                 await self.cancel()
             raise
         except asyncio.CancelledError:
@@ -119,7 +122,7 @@ class Window(ABC):
 
     @abstractmethod
     async def start(self) -> None:
-        """Start the job, unless it is already running because a reply was lost or a run was killed."""
+        """Start the job, unless it is already running after a lost reply or a killed run."""
 
     @abstractmethod
     async def wait_for_end(self, end: float = inf) -> Job:
@@ -130,9 +133,10 @@ class Window(ABC):
         """Cancel this job if it is still running, without affecting other jobs."""
 
     async def ask_once(self, node: View, *commands: Command) -> list[Reply] | NodeFailed:
-        """Return a node's replies, or the error if it may still answer. Raise it if the process has exited.
+        """Return a node's replies. If the node does not answer, return the error so the caller can retry.
 
-        Jobs exist only in memory, so they do not survive the process.
+        Raises the error instead if the node's process has exited. Jobs exist only in memory, so they do not
+        survive the process.
         """
         try:
             return await self.fleet.ask(node.name, *commands)
@@ -151,7 +155,7 @@ class Window(ABC):
         answer: list[Reply] | NodeFailed = []  # a placeholder until the first poll
 
         async def is_silent() -> bool:
-            nonlocal answer  # `poll_while` returns only whether to keep waiting
+            nonlocal answer  # this function's result only tells `poll_while` whether to keep waiting
             answer = await self.ask_once(node, *commands)
             return isinstance(answer, NodeFailed)
 

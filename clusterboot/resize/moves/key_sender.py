@@ -1,4 +1,4 @@
-"""Moves the keys of open slots with MIGRATE, and retries those that time out or already exist on the target.
+"""Moves the keys of open slots with MIGRATE, and retries keys that time out or already exist on the target.
 
 See migrateCommand in cluster.c.
 """
@@ -41,16 +41,16 @@ from clusterboot.wire.replies import (
 _MAX_ATTEMPTS = 5
 # A key of this size is never too big, for any timeout or proto-max-bulk-len.
 _HARMLESS_BYTES = 100_000
-# The estimate of how long a key takes can be too low. So if the key's MIGRATE has timed out, the key counts
-# as too big if its estimate exceeds 1/_SAFETY_FACTOR of the timeout.
+# The estimated time to move a key can be too low. So a stricter limit applies once the key's MIGRATE has
+# timed out: the key is too big if its estimated time exceeds 1/_SAFETY_FACTOR of the timeout.
 _SAFETY_FACTOR = 4
 # MIGRATE puts this prefix on errors that come from the target.
 _TARGET_ERROR_PREFIX = "ERR Target instance replied with error: "
-# Seconds to wait for a reply, on top of the timeouts of the MIGRATEs ahead of it.
+# Seconds to wait for the source's reply, on top of the time that its MIGRATEs may take to time out.
 _REPLY_MARGIN_SECONDS = 5.0
 
 BeforeMove = Callable[[View, View], None]
-"""Is told the source and the target just before keys go from one primary to another."""
+"""Is called with the source and the target just before keys go from one primary to another."""
 
 
 def ignore_move(source: View, target: View) -> None:
@@ -62,14 +62,15 @@ class WindowState:
     """The state of one window, which is kept even if a failover replaces its source or target.
 
     - `copies`: (database, key) pairs whose MIGRATE got no reply, so the target may have received them.
-    - `replaceable`: keys that may be overwritten on the target. If the target has such a key, it is either
-      one of these `copies` or equal to the source's value.
+    - `replaceable`: keys that may be overwritten on the target. The target's value of such a key either came
+      from an unanswered MIGRATE or equals the source's value.
     - `prefilled`: slots in which the target already had keys from a killed run. Clients may have written to
       those keys since, so `copies` in these slots are not automatically `replaceable`.
     - `unanswered`: the copies that no later MIGRATE has confirmed. It is a dict only to keep their order.
     - `keys`: the number of keys moved.
     - `expected_keys`: the number of keys in the window before its job started.
-    - `stuck`: slots that stay open because a key is too big, or has two values and neither can be removed.
+    - `stuck`: slots that have to stay open. Such a slot has a key that is too big, or a key with two values
+      of which neither can be removed.
     - `resumable`: whether the window can continue after its source or target has died.
     """
 
@@ -86,8 +87,9 @@ class WindowState:
 def migrate_address(fleet: Asker, source: View, target: View) -> tuple[str, int]:
     """Return the address at which `source` can reach `target` with MIGRATE.
 
-    Normally, this is the target's address in the source's CLUSTER NODES. If that address is meant for
-    clients, use the one that the target announces to other nodes, or else the one that clusterboot uses.
+    Normally, this is the target's address in the source's CLUSTER NODES. But that address may be meant for
+    clients. In that case, use the target's cluster-announce-ip. If the target has no such setting, use the IP
+    address at which clusterboot reaches the target.
     """
     peer = source.line_for(target.id)
     listed_ip = peer.ip if peer else ""
@@ -100,8 +102,8 @@ def migrate_address(fleet: Asker, source: View, target: View) -> tuple[str, int]
 def _is_unanswered(reply: Rejected) -> bool:
     """Return whether a MIGRATE got no reply, or the target gave up in the middle of a value.
 
-    When it gives up, the target closes the connection (processMultibulkBuffer in networking.c). Whether the
-    source reads the error before its next write is a race.
+    When the target gives up, it replies with an error and closes the connection (processMultibulkBuffer in
+    networking.c). Depending on timing, the source either reads that error or fails on its next write.
     """
     return reply.startswith("IOERR") or "invalid bulk length" in reply
 
@@ -124,7 +126,7 @@ class KeySender:
 
     @property
     def _migrate_timeout(self) -> float:
-        """The MIGRATE timeout in seconds. With a longer one, other nodes would flag the source as failed."""
+        """The MIGRATE timeout in seconds. If it were longer, other nodes would flag the source as failed."""
         return max(0.25, self._node_timeout / 2)
 
     @property
@@ -135,7 +137,7 @@ class KeySender:
         """Move the keys that are `listed` by slot, or only some if they turn out to be large."""
         pace = self.pace
         await self._measure_grown_slots(database, listed)
-        # The keys of each MIGRATE, which takes only keys of the same slot, and the work that they cause.
+        # Each entry has the keys of one MIGRATE and their estimated work. A MIGRATE takes keys of one slot.
         todo: list[tuple[Sequence[str], float]] = []
         for slot, keys in listed.items():
             keys_to_move = keys[: pace.keys_per_listing(slot)]
@@ -154,7 +156,8 @@ class KeySender:
             sent_work = sum(work for _, work in sent)
             pace.record_copy(len(sent), sent_work, now() - start)
             if "OK" in replies:
-                # If a failed job had already sent more keys, the reported total does not show this progress.
+                # Note the progress directly, because the reported key total may not show it. A failed job may
+                # already have reported a higher total.
                 note_progress()
             sent_key_count = sum(len(keys) for keys, _ in sent)
             failed_key_count = sum(len(keys) for _, keys in failed)
@@ -174,8 +177,8 @@ class KeySender:
             pace.key_bytes[slot] = max(average, pace.key_bytes.get(slot, 0))
 
     async def _retry_calls(self, database: int, failed: Sequence[tuple[Rejected, Sequence[str]]]) -> None:
-        """Move the keys of failed MIGRATEs one by one. `failed` has the reply and the keys of each."""
-        # Handle unanswered MIGRATEs first, so that their keys are recorded before another error raises.
+        """Move the keys of failed MIGRATEs one by one. `failed` has each MIGRATE's reply and keys."""
+        # Record the keys of unanswered MIGRATEs first, because the other errors may raise NodeFailed.
         for reply, keys in failed:
             if _is_unanswered(reply):
                 self._record_or_raise(reply, database, keys)
@@ -183,7 +186,7 @@ class KeySender:
             if not _is_unanswered(reply):
                 self._record_or_raise(reply, database, keys)
         for reply, keys in failed:
-            # One of these keys was rejected or is large, or the target stalled.
+            # The MIGRATE failed because one of its keys was rejected or is large, or the target stalled.
             harmless: set[str] = set()
             if _is_unanswered(reply):
                 harmless = await self._harmless_keys(database, keys)
@@ -191,25 +194,30 @@ class KeySender:
                 await self._migrate_key(database, key, harmless=key in harmless)
 
     async def _send_calls(self, database: int, calls: Sequence[Sequence[str]], depth: int) -> list[Reply]:
-        """Send a MIGRATE for the first few or all of `calls`, with `depth` in flight. Return the replies."""
+        """Send one MIGRATE per entry of `calls`, with `depth` in flight, and return the replies.
+
+        This may send only the first few calls. A call that was not sent has no reply.
+        """
         if database != 0:
-            # With pacing, an error would stop the sending, and leave the shared connection in this database.
+            # Send a single round without pacing. With pacing, an error would stop the sending, and the shared
+            # connection would stay in this database.
             calls = calls[:depth]
             pacing = None
         else:
-            # Space the calls out, because the source serves no clients between those that arrive together.
+            # Space the calls out, because the source serves no clients between calls that arrive together.
             interval = 0.0
             if depth > 2:
                 interval = self.pace.round_trip / depth / 2
             pacing = Pacing(commands=1, depth=depth, interval=interval)
-        # Every call in flight may time out, so each gets only a share of the timeout. A retry gets it all.
+        # Every call in flight may time out, so each call gets only a share of the timeout. The retry of a
+        # single key gets the whole timeout.
         seconds = self._migrate_timeout / max(2, depth)
         commands = [self._migrate_command(database, keys, seconds) for keys in calls]
         try:
             return await self._ask(database, *commands, pacing=pacing)
         except NodeFailed as error:
             if error.problems[0].cause is Cause.SILENT:
-                # If the source was only paused, it will still move these keys when it resumes.
+                # Record the keys as unanswered. If the source was only paused, it will still move them.
                 for keys in calls:
                     for key in keys:
                         self.state.unanswered[database, key] = None
@@ -222,7 +230,7 @@ class KeySender:
         return {key for key, size in sizes.items() if size < _HARMLESS_BYTES}
 
     async def _sizes(self, database: int, keys: Sequence[str]) -> dict[str, int]:
-        """Return the sizes of those keys that the source still has and is willing to measure."""
+        """Return the size of each key. Omit a key if the source no longer has it or refuses to measure it."""
         if not keys:
             return {}
         queries = [("MEMORY", "USAGE", key) for key in keys]
@@ -241,7 +249,10 @@ class KeySender:
             await self.fleet.ask(self.target.name, PING, timeout=self._reply_timeout)
 
     async def _migrate_key(self, database: int, key: str, *, harmless: bool) -> None:
-        """Move one key. A copy on the target is replaced only if this run sent it or the value is equal."""
+        """Move one key, and retry if that fails. `harmless` means that the key is too small to time out.
+
+        A value on the target is overwritten only if this run sent it, or if it equals the source's value.
+        """
         waited = 0.0  # seconds spent on this key's last unanswered attempt, if any
         for attempt in range(_MAX_ATTEMPTS):
             replaces = (database, key) in self.state.replaceable
@@ -276,7 +287,9 @@ class KeySender:
                     return
 
     async def _give_up_if_too_big(self, database: int, key: str, waited: float) -> bool:
-        """Return whether a key is too big to retry. If so, add its slot to `stuck` and delete its copy.
+        """Return whether a key is too big to retry. If so, add the key's slot to `stuck`.
+
+        The target's copy of such a key is deleted if the key is `replaceable`.
 
         A key can be too big at this point if it has grown since it was measured, or if the source has slowed
         down. `waited` is how many seconds we waited in vain for a MIGRATE of only this key. If that was the
@@ -303,7 +316,7 @@ class KeySender:
         return True
 
     async def _delete_target_copy(self, database: int, key: str) -> None:
-        """Delete the target's copy of a key, provided that the source still has the key and so serves it.
+        """Delete the target's copy of a key, but only if the source still has the key and serves it.
 
         Clients can write to the copy only once the source no longer has the key. WATCH detects such a write.
         """
@@ -326,7 +339,8 @@ class KeySender:
     ) -> None:
         """Record the outcome of a failed MIGRATE. Raises NodeFailed unless the keys can be retried.
 
-        After IOERR, the target may have the keys, and the source still has any that were not confirmed.
+        After IOERR, the target may have the keys. The source still has every key that the target did not
+        confirm.
         """
         if _is_unanswered(reply):
             for key in keys:
@@ -345,7 +359,7 @@ class KeySender:
         options = ["REPLACE"] if replaces else []
         login = Login(self.target.name)
         milliseconds = str(max(1, int(seconds * 1000)))
-        # The empty argument stands for the key, because the keys follow KEYS instead.
+        # The single-key argument is empty, because the keys are listed after KEYS instead.
         return ("MIGRATE", host, str(port), "", str(database), milliseconds, *options, login, "KEYS", *keys)
 
     async def _ask(self, database: int, *commands: Command, pacing: Pacing | None = None) -> list[Reply]:

@@ -1,7 +1,7 @@
 """Checks all moves before the first one starts: how many keys, which method, and any reasons to refuse.
 
-This changes nothing. It only reads, and probes permissions with commands that servers reject. A dry run does
-exactly the same.
+These checks change nothing. They only read, and probe permissions with commands that servers reject. A dry
+run makes exactly the same checks.
 """
 
 from __future__ import annotations
@@ -38,8 +38,9 @@ from clusterboot.wire.replies import (
     parse_config,
 )
 
-# The commands that each method sends to the source and to the target.
 _COUNT_KEYS = "CLUSTER COUNTKEYSINSLOT"
+# The commands that each way of moving slots needs: first on the source, then on the target. "valkey" and
+# "redis" stand for atomic slot migration on that kind of server.
 _PROBES = {
     "valkey": (
         acl_probes(_COUNT_KEYS, "CLUSTER MIGRATESLOTS", "CLUSTER GETSLOTMIGRATIONS"),
@@ -55,8 +56,8 @@ _PROBES = {
     ),
 }
 
-# Write commands that atomic slot migration in Redis never sends to a target. The first two have no keys,
-# MIGRATE arrives as DEL, and RESTORE-ASKING is used only for copying.
+# Write commands that atomic slot migration in Redis never sends to a target. FLUSHALL and FLUSHDB have no
+# keys, MIGRATE arrives as DEL, and RESTORE-ASKING is used only for copying.
 _NOT_STREAMED = frozenset({"flushall", "flushdb", "migrate", "restore-asking"})
 
 
@@ -69,8 +70,8 @@ def _probes_for(source: View, target: View, method: MoveMethod) -> list[tuple[st
     return [(source.name, probe) for probe in to_source] + [(target.name, probe) for probe in to_target]
 
 
-# For a Valkey job, the source logs in to the target. These are the ACL permissions that its user needs, and
-# commands that test them.
+# For a Valkey job, the source logs in to the target. `_LOGIN_RULES` are the ACL permissions that the source's
+# user needs there, and `_LOGIN_TESTS` are the commands that test those permissions.
 _LOGIN_RULES = ("+cluster|syncslots", "~*", "+select", "+@write")
 _LOGIN_TESTS: tuple[Command, ...] = (("CLUSTER", "SYNCSLOTS", "x"), ("SELECT", "0"), ("SET", "x", "x"))
 
@@ -85,14 +86,14 @@ async def measure_moves(
     """
     pair_names = sorted({(step.node, step.peer) for step in steps})
     pairs = [(views[source], views[target]) for source, target in pair_names]
-    copy_reasons: dict[tuple[str, str], str] = {}
+    copy_reason_by_pair: dict[tuple[str, str], str] = {}
     for source, target in pairs:
-        copy_reasons[source.name, target.name] = await _copy_reason(fleet, source, target, views)
+        copy_reason_by_pair[source.name, target.name] = await _copy_reason(fleet, source, target, views)
     problems: list[Problem] = []
     probes: list[tuple[str, Command]] = []
     atomic_pairs = []
     for source, target in pairs:
-        method = _method(copy_reasons[source.name, target.name])
+        method = _method(copy_reason_by_pair[source.name, target.name])
         if method == "atomic":
             atomic_pairs.append((source, target))
         if problem := move_version_refusal(source, target, method):
@@ -106,18 +107,24 @@ async def measure_moves(
             if login_problem:
                 denied.append(login_problem)
         problems += await _database_refusals(fleet, pairs, views)
-        outgoing = {name: _outgoing_slots(steps, name) for name, _ in pair_names}
-        # A source may still be a replica, which takes over before the slots move.
-        owners = {name: views.primary_of(views[name]) for name in outgoing}
-        counting = [count_keys(fleet, owners[name], outgoing[name]) for name in outgoing]
+        slots_by_source = {name: _outgoing_slots(steps, name) for name, _ in pair_names}
+        # Query the slots' current owner. A source may still be a replica that takes over before the move.
+        owner_by_source = {name: views.primary_of(views[name]) for name in slots_by_source}
+        counting = [
+            count_keys(fleet, owner_by_source[name], slots_by_source[name]) for name in slots_by_source
+        ]
         counts = await asyncio.gather(*counting)
-        keys_by_source = dict(zip(outgoing, counts, strict=True))
+        keys_by_source = dict(zip(slots_by_source, counts, strict=True))
         measured = [
-            _planned_move(step, keys_by_source[step.node], copy_reasons[step.node, step.peer], contents)
+            _planned_move(
+                step, keys_by_source[step.node], copy_reason_by_pair[step.node, step.peer], contents
+            )
             for step in steps
         ]
         problems += memory_refusals(measured, views)
-        checks = [module_refusals(fleet, owners[step.node], views[step.peer], step.slots) for step in steps]
+        checks = [
+            module_refusals(fleet, owner_by_source[step.node], views[step.peer], step.slots) for step in steps
+        ]
         refusals_by_step = await asyncio.gather(*checks)
         for refusals in refusals_by_step:
             problems += refusals
@@ -127,12 +134,13 @@ async def measure_moves(
         copying_sources = [move.step.node for move in measured if move.method == "copy"]
         for name in dict.fromkeys(copying_sources):  # each source once, in order
             sizes = await measure_keys(
-                fleet, owners[name], outgoing[name], keys_by_source[name], node_timeout
+                fleet, owner_by_source[name], slots_by_source[name], keys_by_source[name], node_timeout
             )
             key_bytes |= sizes.key_bytes
             problems += sizes.refusals
     except NodeFailed as failed:
-        # A failed check must not hide the other checks' results. Report a missing permission only once.
+        # Also report what the earlier checks found. If they found missing permissions, drop the permission
+        # errors of the failed check, so that a missing permission is reported only once.
         others = failed.problems
         if denied:
             others = tuple(problem for problem in others if problem.cause not in Cause.FORBIDDEN)
@@ -181,11 +189,11 @@ async def _copy_reason(fleet: Asker, source: View, target: View, views: Views) -
 async def _missing_command_reason(fleet: Asker, source: View, target: View) -> str:
     """Return why a renamed command could make atomic slot migration in Redis lose keys, or "" if none can.
 
-    If the target lacks a command that the source sends, it only logs an error, and the key is lost. The
-    source forwards clients' writes under its own command names. A source without DEL crashes if a key expires
-    during the move.
+    The source forwards clients' writes under its own command names. If the target lacks such a command, the
+    target only logs an error, and the key is lost. A source without DEL crashes if a key expires during the
+    move.
     """
-    # Ask the server, because each version adds write commands and uses some of them to send keys.
+    # Ask the source for its write commands, because each version adds new ones and uses some to send keys.
     [listed] = await fleet.ask(source.name, ("ACL", "CAT", "write"))
     if not as_strings(listed):
         return f"{source.name} does not list its write commands, and atomic slot migration needs all of them"
@@ -206,7 +214,10 @@ async def _missing_command_reason(fleet: Asker, source: View, target: View) -> s
 
 
 async def measure_copy(fleet: Asker, source: View, target: View, slots: Slots) -> KeySizes:
-    """Check whether `slots` can be copied if no job can move them. Raises NodeFailed."""
+    """Return the key sizes of `slots`, and any reasons not to copy these slots.
+
+    This is for slots that no job can move. Raises NodeFailed.
+    """
     if problem := move_version_refusal(source, target, "copy"):
         return KeySizes(refusals=[problem])
     denied = await missing_permissions(fleet, _probes_for(source, target, "copy"))
@@ -220,9 +231,10 @@ async def measure_copy(fleet: Asker, source: View, target: View, slots: Slots) -
 
 
 async def job_login_problem(fleet: Asker, source: View, target: View, failure: str = "") -> Problem | None:
-    """Return a problem if the user that `source`'s jobs log in as is known to lack permissions on `target`.
+    """Return a problem if `source`'s jobs are known to lack permissions on `target`.
 
-    `failure` is the message of a failed job, if any. Redis members use a shared secret instead of a user.
+    A Valkey source logs in to the target as a user. Redis members use a shared secret instead of a user.
+    `failure` is the message of a failed job, if any.
     """
     if source.kind == "redis":
         return None
@@ -242,7 +254,7 @@ async def job_login_problem(fleet: Asker, source: View, target: View, failure: s
 
 
 async def _database_refusals(fleet: Asker, pairs: Sequence[tuple[View, View]], views: Views) -> list[Problem]:
-    """Return a refusal for each target that lacks a database in which one of its sources has keys."""
+    """Return a refusal for each target that lacks a database it needs for the keys of its sources."""
 
     def highest_source_database(pair: tuple[View, View]) -> int:
         source, _ = pair
@@ -250,12 +262,12 @@ async def _database_refusals(fleet: Asker, pairs: Sequence[tuple[View, View]], v
 
     # For each target, check only the source that uses the highest database. A target that has this database
     # has all lower ones too.
-    sources: dict[str, View] = {}
+    source_by_target: dict[str, View] = {}
     for source, target in sorted(pairs, key=highest_source_database):
         if source.highest_database > 0:
-            sources[target.name] = source  # replaces any source with a lower database
+            source_by_target[target.name] = source  # replaces any source with a lower database
     needed = databases_needed(views.values())
-    checks = (_databases(fleet, source, views[name], needed) for name, source in sources.items())
+    checks = (_databases(fleet, source, views[name], needed) for name, source in source_by_target.items())
     refusals_by_target = await asyncio.gather(*checks)
     problems: list[Problem] = []
     for refusals in refusals_by_target:
@@ -264,7 +276,10 @@ async def _database_refusals(fleet: Asker, pairs: Sequence[tuple[View, View]], v
 
 
 async def _databases(fleet: Asker, source: View, target: View, needed: int) -> list[Problem]:
-    """Return a refusal if `target` lacks `source`'s last database. The hint asks for `needed` databases."""
+    """Return a refusal if `target` lacks `source`'s highest database.
+
+    The hint recommends setting cluster-databases to `needed`.
+    """
     database = source.highest_database
     reply = await select_rejection(fleet, target.name, database)
     if reply is None:

@@ -1,7 +1,7 @@
-"""Merges the keys that a node loaded from its disk into the cluster: the slot's owner gets those it lacks.
+"""Merges keys that a node loaded from its disk into the cluster. Each slot's owner gets the keys it lacks.
 
-Such a key is either a write that the cluster lost, or one that clients have deleted since. Only the
-application knows which, so a merge is announced beforehand, and a file lists the keys that it adds.
+Such a key is either a write that the cluster lost, or a key that clients have deleted since. Only the
+application knows which. So a merge is announced beforehand, and a file lists the added keys.
 """
 
 from __future__ import annotations
@@ -27,22 +27,24 @@ from clusterboot.wire.replies import Command
 
 # Max keys copied to their owner in one batch.
 _BATCH_KEYS = 64
-# Max bytes per request on top of its first value. Requests and replies count toward a node's maxmemory.
+# Max bytes per request, not counting the request's first value. The limit is needed because requests and
+# replies count toward a node's maxmemory.
 _REQUEST_BYTES = 2**20
 
 
 async def nodes_to_merge(fleet: Asker, views: Views, unserved: Container[str]) -> frozenset[str]:
-    """Return the primaries whose keys in other nodes' slots came from their disks, and not from a move.
+    """Return the primaries that have loaded keys of other nodes' slots from disk.
 
-    The nodes themselves show this, so that a resumed merge ends as an uninterrupted one does. `unserved`
-    names the nodes with unreachable keys.
+    Keys that a move left behind do not count. The answer depends only on the state of the nodes, so a resumed
+    merge has the same result as an uninterrupted merge. `unserved` names the nodes with unreachable keys.
     """
 
     async def has_keys_from_disk(view: View) -> bool:
         disk = await read_persistence(fleet, view)
-        # A node that starts without nodes.conf claims the slots of its keys, and gives them up to join.
+        # A node that starts without nodes.conf claims the slots of its keys. To join, it gives up the slots.
         gave_up_slots = disk.has_executed("cluster|delslots", "cluster|delslotsrange")
-        # Redis 6.2 reports neither subcommands nor this field, and a plain AOF leaves it at 0.
+        # Only "0" rules out that keys came from an RDB file. Redis 6.2 lacks this field, and also reports no
+        # subcommands for the check above. Loading a plain AOF leaves the field at 0.
         may_have_read_rdb = view.info.get("rdb_last_load_keys_loaded") != "0"
         if view.me.slots:
             joined = gave_up_slots and may_have_read_rdb and has_exchanged_meet(view)
@@ -51,8 +53,9 @@ async def nodes_to_merge(fleet: Asker, views: Views, unserved: Container[str]) -
             joined = gave_up_slots or may_have_read_rdb or knows_only_itself
         if joined:
             return True
-        # With nodes.conf, it loads keys that have moved since its file was written. Before Redis 8.4, it
-        # keeps them, and sets their slots to importing. A move's target has received keys since it started.
+        # A node that starts with nodes.conf also loads keys that have moved away since it wrote its data
+        # file. Before Redis 8.4, the node keeps those keys and sets their slots to importing. The target of a
+        # move looks similar, but a target has received keys since it started.
         has_loaded_keys = may_have_read_rdb or disk.has_aof
         if not has_loaded_keys:
             return False
@@ -98,7 +101,7 @@ def _split_by_size(sizes: Mapping[str, int]) -> list[list[str]]:
 class Merge:
     """Copies keys to their slots' owners. Only the keys of `nodes` are merged (see `nodes_to_merge`).
 
-    Other nodes' keys are not copied, because a move left them behind and the owner has had them since.
+    Other nodes' keys are not copied. A move left those keys behind, and the owner has served them since.
     """
 
     def __init__(
@@ -112,11 +115,15 @@ class Merge:
         self.nodes: frozenset[str] = frozenset()
 
     def includes(self, view: View) -> bool:
-        """Whether a node's keys are merged. Epoch 0 shows that it has not owned a slot since it joined."""
+        """Return whether a node's keys are merged.
+
+        The keys of `nodes` are merged. The keys of a node with epoch 0 are merged too, because such a node
+        has not owned a slot since it joined.
+        """
         return view.name in self.nodes or not view.me.epoch
 
     async def add(self, view: View, owner: View, database: int, keys: Sequence[str]) -> frozenset[str]:
-        """Copy those of a node's `keys` that `owner` lacks, and return the keys that `owner` accepted."""
+        """Copy `keys` from `view` to `owner` if `owner` lacks them. Return the keys that `owner` accepted."""
         if not self.includes(view):
             return frozenset()
         fleet = self._fleet
@@ -145,7 +152,10 @@ class Merge:
         return frozenset(added)
 
     def _record_keys(self, view: View, database: int, keys: Iterable[str]) -> None:
-        """List keys before they are added, so that a killed run cannot have added others. Raises Refused."""
+        """List keys in the file before they are added, so that even a killed run has listed all added keys.
+
+        Raises Refused if the file cannot be written.
+        """
         lines = [{"key": key, "database": database, "slot": slot_of(key)} for key in keys]
         try:
             self._record_added(view.id, lines)

@@ -1,9 +1,9 @@
 """Moves slots and their keys, and schedules the moves between sources and targets.
 
 Slots move in batches, called "windows". `copying.CopyMover` or `atomic.JobMover` moves each window. A source
-moves one window at a time, and starts the next once all primaries agree on the new owner and the owner's
-replicas have the new keys. When keys are copied, a target also receives only one window at a time. MIGRATE
-blocks both nodes, so two sources would only make each other and their clients wait.
+moves one window at a time. It starts the next window once all primaries agree on the new owner and the
+owner's replicas have the new keys. When keys are copied, a target also receives only one window at a time.
+MIGRATE blocks both nodes, so two sources would only make each other and their clients wait.
 
 Progress is not stored. A run that stops early leaves completed windows and, at worst, open slots, which
 `half_moved_slots.settle_slots` finishes.
@@ -78,7 +78,7 @@ class Mover:
         self.seconds = 0.0
         self.stuck: dict[int, Problem] = {}
         # Members that joined in this run. They cannot have stale flags from an earlier move, so they are safe
-        # from the Redis bug that `claims` works around.
+        # from the Redis bug that the `claims` module works around.
         self.joined: frozenset[str] = frozenset()
         # Whether a primary died during a move. The replica that replaced it may have copies of moved keys.
         self.failed_over = False
@@ -100,7 +100,7 @@ class Mover:
         problems of all sources.
         """
         self._stopping = False
-        self._unconfirmed.clear()  # the caller has looked at the nodes since
+        self._unconfirmed.clear()  # the caller has looked at the nodes since any earlier window failed
         self._members = Successors(self._fleet, views, self.report)
         self._start = now() - self.seconds  # so that the time includes earlier calls
         self._total_slots = len(self._moved) + sum(len(move.step.slots) for move in moves)
@@ -115,15 +115,15 @@ class Mover:
         for move in moves:
             slots = move.step.slots - self._stuck_slots
             target = self._members.current(move.step.peer)
-            # Include the replicas, because clients also ask them where a slot is.
+            # Wait for the replicas too, because clients also ask replicas which node owns a slot.
             wait_until_agreed = partial(wait_for_agreement, self._fleet, self._members.views, target, slots)
             await self._retry_after_failovers(wait_until_agreed, target)
 
     async def _retry_after_failovers(self, work: Callable[[], Awaitable[None]], target: View) -> None:
         """Run `work`. If a primary dies, wait until its replica has taken over, and retry.
 
-        There is no retry if `target` dies, because the node that replaces it needs a replica of its own
-        before it gets more keys.
+        There is no retry if `target` dies. The node that replaces `target` must not get more keys until that
+        node has a replica of its own.
         """
         while True:
             primaries = Views(self._members.views).primaries
@@ -137,11 +137,12 @@ class Mover:
                 self.failed_over = True
 
     @asynccontextmanager
-    async def idle_primary(self, first: View, others: Sequence[View]) -> AsyncIterator[View]:
-        """Wait until neither `first` nor one of the `others` is sending slots, and yield that other primary.
+    async def idle_primary(self, primary: View, others: Sequence[View]) -> AsyncIterator[View]:
+        """Wait until `primary` and at least one of the `others` are idle, and yield that other primary.
 
-        Within the block, both shards may get a new epoch (see `Schedule`). The source of a failed window
-        stays busy, because its target may have claimed the slots.
+        A node is idle if it is not sending slots. Within the block, neither of the two starts sending, so
+        both shards may get a new epoch (see `Schedule`). The source of a failed window does not count as
+        idle, because the window's target may have claimed the slots.
         """
 
         def is_idle(view: View) -> bool:
@@ -149,12 +150,12 @@ class Mover:
             return view.name not in busy and not self._schedule.is_exporting(view.name)
 
         async def is_busy() -> bool:
-            are_both_idle = is_idle(first) and any(is_idle(view) for view in others)
+            are_both_idle = is_idle(primary) and any(is_idle(view) for view in others)
             return not are_both_idle
 
         await poll_while(is_busy, pause=FAST_POLL_SECONDS)
         other = next(view for view in others if is_idle(view))
-        async with self._schedule.keep_from_exporting(first.name, other.name):
+        async with self._schedule.keep_from_exporting(primary.name, other.name):
             yield other
 
     def count_arrived(self, views: Views) -> None:
@@ -249,8 +250,8 @@ class Mover:
                 moved = frozenset(window)
                 remaining = [slot for slot in remaining if slot not in moved]
 
-        # A target gets its first slot before other sources may send it keys. If it died while it owned no
-        # slots, its replicas could not take over.
+        # A target gets its first slot before other sources may send it keys. If the target died while it
+        # owned no slots, its replicas could not take over.
         async with self._first_window_locks[step.peer]:
             if may_lose_slots(target) and step.peer not in self.joined:
                 await self._retry_after_failovers(clear_flags, target)
@@ -266,9 +267,9 @@ class Mover:
     async def _move_window(self, step: MoveSlots, slots: Slots, mover: CopyMover | JobMover) -> None:
         """Move one window, and wait until all primaries and the target's replicas have caught up.
 
-        If the source or target dies, the window is finished with the primary that replaces it, where that is
-        safe. If the target died, NodeFailed is raised afterward, because the new primary must get no more
-        keys until it has a replica.
+        If the source or target dies, the window is finished with the primary that replaces the dead node,
+        provided that this is safe. If the target died, NodeFailed is raised afterward, because the new
+        primary must get no more keys until it has a replica.
         """
         state = WindowState()
         target_failure: NodeFailed | None = None
@@ -284,7 +285,7 @@ class Mover:
                 await mover.move(source, target, remaining, state)
                 break
             except NodeFailed as failed:
-                self._warn_of_lost_writes(failed)  # even if the rest of the window still succeeds
+                self._warn_of_lost_writes(failed)  # warn now, because the window may still succeed
                 successors = None
                 if state.resumable:
                     successors = await members.follow_failover(
@@ -328,15 +329,17 @@ class Mover:
                 self.warn(problem._replace(exit=Exit.DONE))
 
     async def _has_recovered(self, source: View, target: View, failed: NodeFailed) -> bool:
-        """Return whether a window failed only because an uninvolved primary died, and is now replaced.
+        """Return whether a window can be retried because the cluster was only down for a while.
 
-        Until that failover, the dead primary's slots are unserved, so nodes reject commands for all slots.
+        That happens when an uninvolved primary dies. Its slots are unserved until its failover, so nodes
+        reject commands for all slots. This waits for the failover, and for `source` and `target` to serve
+        clients again.
         """
         if {problem.cause for problem in failed.problems} != {Cause.CLUSTER_DOWN}:
             return False
         primaries = Views(self._members.views).primaries
         others = [view for view in primaries if view.id not in (source.id, target.id)]
-        # Not `|=`, which would undo what another source's move sets during the wait.
+        # Do not use `|=` here. It would overwrite the flag if another source's move set it during the wait.
         if await self._members.wait_if_dead(others):
             self.failed_over = True
         try:
@@ -345,7 +348,7 @@ class Mover:
             )
             return all(serving)
         except NodeFailed:
-            return True  # one of the two has also died, which the window's next attempt handles
+            return True  # the source or target has also died, and the window's next attempt handles that
 
     @asynccontextmanager
     async def _report_progress(self, count_arriving: Callable[[], Awaitable[int]]) -> AsyncIterator[None]:

@@ -5,9 +5,10 @@ The target then takes over all the slots in one step. A failed task changes noth
 every second until it is canceled on the target. Tasks do not appear in CLUSTER NODES. A node runs only one
 task at a time, whether as source or as target.
 
-If the target cannot store a key, it only logs the error, and the source still deletes the key at the end
-(afterErrorReply in networking.c). So every poll of the task also reads the target's counters, and the task is
-canceled as soon as they show a problem. That saves the keys, unless the task completes before the next poll.
+If the target cannot store a key, the target only logs the error, and the source still deletes the key at the
+end (afterErrorReply in networking.c). So every poll of the task also reads the target's counters, and the
+task is canceled as soon as they show a problem. Canceling prevents the loss of the keys, unless the task
+completes before the next poll.
 """
 
 from __future__ import annotations
@@ -48,11 +49,14 @@ _RETRY_SECONDS = 0.25
 
 
 async def cancel(fleet: Asker, jobs: Iterable[Job]) -> None:
-    """Cancel a task on its target, which would otherwise restart it, and then on its source.
+    """Cancel a task on its target and then on its source.
 
-    The order matters. Canceling on the source makes it accept writes again, and those writes would be lost if
-    the target then took over the slots. So the source is canceled only if canceling on the target succeeded,
-    or if the source's task has failed, in which case it already accepts writes.
+    Unless the task is canceled on the target, the target restarts it.
+
+    The order matters. A source accepts writes again once its task is canceled, and those writes would be lost
+    if the target then took over the slots. So the source's task is canceled only in two cases: canceling on
+    the target has succeeded, or the source's task has failed. After a failure, the source already accepts
+    writes.
     """
     on_target: list[Job] = []
     on_source: list[Job] = []
@@ -86,7 +90,8 @@ class TaskWindow(Window):
             """Return an error that is worth a retry, or None if the task has started or is not needed."""
             answer = await self.ask_once(self.target, STATS_AND_MEMORY, command)
             if isinstance(answer, NodeFailed):
-                # The task may have started anyway. If so, a second one for the same slots is rejected.
+                # The task may have started anyway. A retry is safe, because the target rejects a second task
+                # for the same slots.
                 return answer
             info, reply = answer
             self._losses.update(info)
@@ -128,15 +133,16 @@ class TaskWindow(Window):
             if task.ended or now() > end:
                 return task
             if task.state != TASK_NOT_STARTED:
-                start_deadline = inf  # it has started, so there is no limit from now on
+                start_deadline = inf  # the task has started, so this deadline no longer applies
             elif now() > start_deadline:
                 unstarted_task = task._replace(message=_NOT_STARTED_REASON)
                 raise NodeFailed(self.failure_problem(unstarted_task))
-            # Give up only between attempts. After a failover, an attempt runs against the promoted replica.
-            # `cancel` does not reach that node, whose writes could then stay paused for ten seconds.
+            # Give up only between attempts. After a failover, a running attempt uses the promoted replica as
+            # its source. `cancel` does not reach that node, so its writes could stay paused for ten seconds.
             if task.state == TASK_FAILED and task.retries >= MAX_TASK_RETRIES:
                 await self.cancel()
-                await self._read_task(self.source)  # raises if it has died, so that no new task is started
+                # This read raises NodeFailed if the source has died, so that no new task is started.
+                await self._read_task(self.source)
                 if any(phrase in task.message for phrase in _BUSY_ERRORS):
                     raise Refused(slots_moving_refusal(self.source.name, task.message))
                 return task._replace(ended=True)
@@ -147,7 +153,7 @@ class TaskWindow(Window):
     async def _abort(self, task: Job) -> None:
         """Cancel the task if it is still running, and raise NodeFailed with what the target has lost."""
         if not task.ended:
-            # Do not poll both nodes first, because the task may complete at any moment.
+            # Skip `self.cancel`, which polls both nodes first. The task may complete at any moment.
             at_source = task._replace(node=self.source.name, exports=True)
             await cancel(self.fleet, [task, at_source])
             task = await self._read_target_task()
@@ -170,9 +176,9 @@ class TaskWindow(Window):
         return task
 
     async def _read_task(self, view: View) -> Job | None:
-        """Return the task as one node lists it. While its ID is unknown, only a running task matches.
+        """Return the task as one node lists it. While the task's ID is unknown, only a running task matches.
 
-        On the source, `paused` is the duration of the fork if that was longer than the write pause.
+        For the source, the task's `paused` is the longer of the write pause and the latest fork.
         """
         selector = ("ID", self._id) if self._id else ("ALL",)
         reply, info = await self.ask_all(view, (*_MIGRATION, "STATUS", *selector), STATS_AND_MEMORY)
@@ -193,8 +199,10 @@ class TaskWindow(Window):
     async def _wait_for_source(self, task: Job) -> Job:
         """Wait until the source knows that the slots have moved; return the task with `paused` filled in.
 
-        Both the write pause and the fork block the source, so `paused` is the longer of the two. After a
-        failover, the task names another node as its source, so `self.source` is not checked for lost writes.
+        Both the write pause and the fork block the source, so `paused` is the longer of the two.
+
+        Raises NodeFailed if the source lists the task as not successful, because writes may be lost. This
+        check is skipped after a failover, when `self.source` is no longer the task's source.
         """
         at_source: Job | None = None
 
@@ -216,8 +224,8 @@ class TaskWindow(Window):
 class RedisPace(JobPace):
     """Limits the size of a task, so that it takes about as long as `ideal_seconds` allows.
 
-    The write pause does not limit the size, because it lasts only a few milliseconds for any task. But every
-    task needs a fork, which blocks a source with a lot of data for longer.
+    The write pause does not limit the size, because the pause lasts only a few milliseconds for any task. But
+    every task needs a fork, and a fork takes longer than that if the source has a lot of data.
     """
 
     exclusive = True
@@ -227,7 +235,8 @@ class RedisPace(JobPace):
     _MIN_KEYS = 1_000
     # A task with at least this many keys runs long enough to be canceled if the target rejects keys.
     _CANCELABLE_KEYS = 5_000
-    # A smaller one may finish too soon, so about this many keys move first, to test that they are accepted.
+    # A smaller task may finish too soon to cancel. So about this many keys move first, as a trial
+    # of whether the target accepts them.
     _TRIAL_KEYS = 30
 
     def __init__(self, source: View) -> None:
@@ -246,7 +255,7 @@ class RedisPace(JobPace):
             self.keys = max(self._MIN_KEYS, int(self.keys * factor))
 
     def trial_slots(self, target: str, slots: Slots, keys: Mapping[int, int]) -> Slots:
-        """Return slots with a few keys as a trial, if this is the target's first task and it is small."""
+        """Return slots with a few keys as a trial, if the task is small and is the target's first."""
         total_keys = sum(keys.values())
         if total_keys == 0 or target in self._targets_with_keys:
             return NO_SLOTS
