@@ -14,7 +14,7 @@ from clusterboot.resize.moves.key_sender import WindowState
 from clusterboot.resize.moves.slot_owners import command_calls
 from clusterboot.wire.ask import Asker, poll_while
 
-# The target has finished storing keys once this many polls in a row show the same count.
+# The target has finished storing keys once this many polls in a row show the same number of RESTORE-ASKINGs.
 _STABLE_POLLS = 3
 # Seconds between these polls.
 _POLL_SECONDS = 0.02
@@ -28,15 +28,16 @@ _MAX_KEY_CHARS = 60
 async def warn_of_resurrected(
     fleet: Asker, source: View, target: View, state: WindowState, warn: Warn
 ) -> None:
-    """Warn about keys whose MIGRATE got no reply (`state.unanswered`) and that exist only on the target.
+    """Warn about keys that exist only on the target after an unanswered MIGRATE (`state.unanswered`).
 
     A target that answers too late still stores the keys that it was sent, while the source keeps them as
     well. If a client then deletes such a key on the source, the target's copy survives.
 
-    But a key that is only on the target may also be valid. It may have arrived in time (a multi-key MIGRATE
-    deletes the keys that were acknowledged), or a client may have recreated it. There is no way to tell, so
-    the keys are named in a warning rather than deleted. If a node does not answer, all unanswered keys are
-    named. `target` must still be importing their slots.
+    But a key that is only on the target may also be valid. The key may have arrived in time, because a
+    multi-key MIGRATE deletes from the source each key that the target acknowledges. Or a client may have
+    recreated the key. There is no way to tell, so the keys are named in a warning rather than deleted.
+
+    If a node does not answer, all unanswered keys are named. `target` must still be importing their slots.
     """
     keys = tuple(state.unanswered)
     if not keys:
@@ -44,7 +45,7 @@ async def warn_of_resurrected(
     restore_counts: list[str] = []  # the result of each poll
 
     async def is_receiving() -> bool:
-        """Return whether the target is still storing keys. It does a few per event loop iteration."""
+        """Return whether the target is still storing keys. It stores only a few per event loop iteration."""
         restore_counts.append(await command_calls(fleet, target.name, "restore-asking"))
         if len(restore_counts) < _STABLE_POLLS:
             return True

@@ -14,8 +14,8 @@ class Schedule:
     A node never does both at the same time:
 
     - When keys are copied, SETSLOT NODE gives the target a new epoch (clusterBumpConfigEpochWithoutConsensus
-      in cluster_legacy.c). If that node were also exporting, the new epoch would win back slots that it has
-      just given away but still claims. Their new owner would then delete their keys.
+      in cluster_legacy.c). If that node were also exporting, the new epoch would win back slots that the node
+      has just given away but still claims. The new owner of those slots would then delete their keys.
     - With migration jobs, Valkey 9.1.2 crashes if an import finishes while writes are paused for an export.
       The assertion in `propagateNow`, called by `propagateSyncSlotsFinish` (cluster_migrateslots.c), does not
       allow for that pause.
@@ -60,7 +60,7 @@ class Schedule:
 
     @asynccontextmanager
     async def keep_from_exporting(self, *names: str) -> AsyncIterator[None]:
-        """Let none of these nodes start an export within the block."""
+        """Keep these nodes from starting an export within the block."""
         self._imports.update(names)  # a node that counts as importing starts no export
         try:
             yield
@@ -71,8 +71,11 @@ class Schedule:
 
     @asynccontextmanager
     async def reserve_target(self, target: str) -> AsyncIterator[None]:
-        """Within `reserve`, wait until `target` has no other imports, and allow none within the block."""
-        self._exports[target] += 1  # keeps other windows from starting
+        """Wait until `target` has no other imports, and allow no new ones within the block.
+
+        The caller must be within a `reserve` block for the same target.
+        """
+        self._exports[target] += 1  # a node that counts as exporting gets no new windows
         try:
             self._imports[target] -= 1  # do not wait for the caller's own import
             try:

@@ -1,10 +1,10 @@
 """Sets slots' owners and their states (importing or migrating) on nodes, and waits until all nodes agree.
 
 An OK reply does not mean that the keys are safe. MIGRATE deletes a key on the source as soon as the target
-has it, before any of the target's replicas do.
+has the key. The target's replicas do not have it yet.
 
 A target must also never claim slots that the source no longer owns. The source's replica may have been
-promoted, and losing the slots would make it delete the keys that clients have written since.
+promoted. If that replica then lost the slots, it would delete the keys that clients have written to it.
 """
 
 from __future__ import annotations
@@ -31,8 +31,8 @@ from clusterboot.wire import ask
 from clusterboot.wire.ask import FAST_POLL_SECONDS, Asker, as_text, ask_or_raise, now, poll_while
 from clusterboot.wire.replies import Command, Rejected, Reply, raise_errors
 
-# Members that do not list the new owner are told again at this interval. The new owner must list itself
-# within this time.
+# Members that do not list the new owner are told again at this interval. The move fails if the new owner
+# does not list itself as the owner within this time.
 _RESEND_SECONDS = 1.0
 # The move fails if a member still does not list the new owner after this many seconds.
 _AGREE_SECONDS = 30.0
@@ -41,7 +41,7 @@ GOSSIP_SECONDS = 10.0
 # Max seconds for Redis to delete the keys of slots that it has migrated atomically.
 _TRIM_SECONDS = 10.0
 _BUMP_EPOCH: Command = ("CLUSTER", "BUMPEPOCH")  # a no-op if the node already has the highest epoch
-# Max SETSLOTs per request, because the node serves no clients during one.
+# Max SETSLOTs per request, because the node serves no clients while it runs a request.
 _MAX_SETSLOTS = 64
 # The timeout of such a request.
 _SETSLOT_SECONDS = 30.0
@@ -60,16 +60,18 @@ async def wait_for_agreement(
 ) -> None:
     """Wait until every member in `names` reports that `target` owns all of `slots`.
 
-    `tell` is called for each member that disagrees: immediately (on servers where that is faster than
-    gossip), and then every second. It is called only while `target` itself claims the slots. Otherwise
-    `target` may have lost the slots and their keys to its replica, and must not be announced as their owner.
+    `tell` is called at once for each member that disagrees, and then every second. The first call is skipped
+    on servers where gossip is faster. `tell` is called only while `target` itself claims the slots. A target
+    that does not claim them may have lost the slots and their keys to its replica, so it must not be
+    announced as their owner.
 
     Raises NodeFailed if `target` disagrees for a second, if a member does not answer, or if a member still
     disagrees after half a minute.
     """
     disagreeing = list(names)
     start = now()
-    # With -inf, members are told immediately. If SETSLOT waits for the replicas, gossip is faster.
+    # With -inf, members are told at once. Where SETSLOT waits for the replicas, gossip is faster than
+    # telling, so the members are first told after a second.
     last_told = start if replicates_setslot(target) else -inf
 
     async def agrees(name: str) -> bool:
@@ -84,7 +86,7 @@ async def wait_for_agreement(
         return lists_as_owner(peers, target, slots)
 
     async def ask_again() -> list[str]:
-        """Return the members that still disagree. Any that are told now are asked again without a pause."""
+        """Return the members that still disagree. After telling members, ask them again without a pause."""
         nonlocal disagreeing, last_told  # both carry over from one poll to the next
         answers = await asyncio.gather(*map(agrees, disagreeing))
         disagreeing = [name for name, agreed in zip(disagreeing, answers, strict=True) if not agreed]
@@ -96,7 +98,7 @@ async def wait_for_agreement(
                 raise NodeFailed.of("slots-disagree", message, node=target.name, hint=RESUME_HINT)
         elif disagreeing and tell is not None and is_resend_due:
             last_told = now()
-            # Gossip would tell them anyway, since the target has a new epoch, but that takes longer.
+            # Gossip would also tell the members, since the target has a new epoch, but gossip takes longer.
             await asyncio.gather(*map(tell, disagreeing))
             return await ask_again()  # tells no one again until the next resend is due
         return disagreeing
@@ -137,11 +139,12 @@ def replicates_setslot(node: View) -> bool:
 
 
 def claims_abandoned_imports(node: View) -> bool:
-    """Return whether a primary claims a slot that it is importing as soon as the source has given it up.
+    """Return whether a primary claims an importing slot on its own once the source gives up the slot.
 
-    It takes the highest epoch for that (clusterUpdateSlotsConfigWith). A former target that comes back may
-    hear from the source before it hears of its own failover, and then wins its whole shard back. So the slots
-    stay open until it is back. Clients can use them, because its replicas were told of the import.
+    Such a primary takes the highest epoch for its claim (clusterUpdateSlotsConfigWith). That is dangerous
+    after a target has failed over. When the former target comes back, it may hear from the source before it
+    hears of its own failover. It then wins its whole shard back. So the slots stay open until the former
+    target is back. Clients can still use the slots, because the target's replicas were told of the import.
     """
     return replicates_setslot(node)
 
@@ -154,12 +157,12 @@ async def send_setslot(
     retry_all: bool = False,
     then: Sequence[Command] = (),
 ) -> list[Reply]:
-    """Send `CLUSTER SETSLOT n args…` to a node for each of `slots`. Raises NodeFailed if one is rejected.
+    """Send `CLUSTER SETSLOT n args…` to a node for each of `slots`. Raises NodeFailed on a rejection.
 
     Returns the replies to the queries in `then`, which follow in the same round trip if possible.
 
-    Retries for a few seconds while Redis is still deleting the keys of atomically moved slots, or while the
-    node does not yet know that another node is a primary. With `retry_all`, retries after any rejection.
+    Two rejections are retried for a few seconds: Redis is still deleting the keys of atomically moved slots,
+    or the node does not yet know that another node is a primary. With `retry_all`, any rejection is retried.
     """
     commands = setslot_commands(slots, *args)
     waits_for_replicas = replicates_setslot(node) and node.info.get("connected_slaves") != "0"
@@ -168,7 +171,7 @@ async def send_setslot(
     note_progress = progress_counter("setslot", node.name, *args)
 
     async def try_send() -> NodeFailed | None:
-        """Send and remove the remaining `commands`. Return an error that is worth a retry, if any."""
+        """Send `commands`, and remove each batch that succeeds. Return any error that is worth a retry."""
         try:
             while commands:
                 batch = commands[:_MAX_SETSLOTS]
@@ -210,7 +213,7 @@ async def wait_for_state_ok(fleet: Asker, view: View) -> bool:
 
 
 class Handover:
-    """Makes `target` the owner of slots whose keys it has received from `source`."""
+    """Makes `target` the owner of slots after it has received their keys from `source`."""
 
     def __init__(self, fleet: Asker, source: View, target: View) -> None:
         self._fleet = fleet
@@ -220,7 +223,11 @@ class Handover:
     async def look(
         self, on_source: Sequence[Command] = (), on_target: Sequence[Command] = ()
     ) -> tuple[list[Reply], list[Reply]]:
-        """Read what `finish` needs to know. Return the replies to other queries that share the round trip."""
+        """Read what `finish` needs to know.
+
+        The queries in `on_source` and `on_target` share the round trip. Returns the replies to these queries:
+        first the source's, then the target's.
+        """
         from_source, from_target = await asyncio.gather(
             self._fleet.ask(self._source.name, *on_source, ask.CLUSTER_NODES),
             self._fleet.ask(self._target.name, *on_target, ask.CLUSTER_NODES, ask.CLUSTER_INFO),
@@ -249,8 +256,8 @@ class Handover:
             still_unknown = await poll_while(look_again, GOSSIP_SECONDS)
             if still_unknown:
                 raise node_changed_error(source, f"{target.name} disagrees about its role, state or epoch")
-        # If the user may not run BUMPEPOCH, the epoch still rises with each importing slot that the target
-        # claims.
+        # The move continues even if the user may not run BUMPEPOCH. The target's epoch then still rises with
+        # each importing slot that the target claims.
         has_highest_epoch = await self._try_to_gain_highest_epoch()
         if has_highest_epoch and target.kind == "redis":
             await ask_or_raise(fleet, target.name, *_claim_commands(target, slots), timeout=_SETSLOT_SECONDS)
@@ -259,15 +266,18 @@ class Handover:
         try:
             await send_setslot(fleet, source, slots, "NODE", target.id)
         except NodeFailed as failed:
-            # A source with no slots left may already have become the target's replica, which is fine. It then
-            # rejects SETSLOT, or in the case of Valkey 8, disconnects.
+            # A source with no slots left may already have become the target's replica. Such a source rejects
+            # SETSLOT, or disconnects in the case of Valkey 8. Ignore the error in that case only.
             if failed.problems[0].kind is not Kind.SETSLOT_AT_REPLICA:
                 [source_line] = await read_peers(fleet, source)
                 if source_line.primary_id != target.id:
                     raise
 
     def _is_epoch_unknown(self, slots: Slots) -> bool:
-        """Return whether the target has yet to learn the source's epoch."""
+        """Return whether the target has yet to learn the source's epoch, or to see it as a healthy primary.
+
+        Raises NodeFailed if the source is no longer migrating `slots`.
+        """
         source = self._source
         target = self._target
         migrating = {(slot, target.id) for slot in slots}
@@ -280,13 +290,13 @@ class Handover:
             return True
         if source_line.is_replica or source_line.flags & UNHEALTHY_FLAGS:
             return True
-        # If two nodes claim a slot, the higher epoch wins. The target's new epoch is based on the highest one
-        # that it knows of, so it must know the source's. If the two have the same epoch, wait as well,
-        # because one of them gets a new epoch within moments.
+        # If two nodes claim a slot, the higher epoch wins. The target's new epoch is based on the highest
+        # epoch that the target knows, so the target must know the source's epoch. Also wait if the two nodes
+        # have the same epoch, because one of them gets a new epoch within moments.
         return source_line.epoch < sender.epoch or sender.epoch == seen_by_target[target.id].epoch
 
     async def _try_to_gain_highest_epoch(self) -> bool:
-        """Return whether the target gets the highest epoch, or still has it from its last window."""
+        """Give the target the highest epoch, unless it already has it. Return False if that is rejected."""
         fields = parse_fields(self._target_info)
         own = to_int(fields.get("cluster_my_epoch", ""))
         highest = to_int(fields.get("cluster_current_epoch", ""))
@@ -299,9 +309,9 @@ class Handover:
 def _claim_commands(target: View, slots: Slots) -> list[Command]:
     """Return the cheapest commands that assign `slots` to the target, which already has the highest epoch.
 
-    Whenever Redis 7.0 or later claims an importing slot, it broadcasts this to all members, and each of them
-    saves its configuration. So all slots but the last are set to STABLE before they are claimed, and only the
-    last causes a broadcast. All commands go in one packet, so that the target does nothing else in between.
+    Whenever Redis 7.0 or later claims an importing slot, it broadcasts the claim, and every member saves its
+    configuration. So every slot but the last is set to STABLE before it is claimed, and only the last slot
+    causes a broadcast. All commands go in one packet, so that the target does nothing else in between.
     """
     *others, last = slots
     commands: list[Command] = []
@@ -319,6 +329,6 @@ async def read_peers(fleet: Asker, view: View, *others: View) -> list[Peer]:
 
 
 def _parse_lines(reply: Reply, view: View, *others: View) -> list[Peer]:
-    """Return the own line and the lines for `others` in the reply of `view` to CLUSTER NODES."""
+    """Parse `view`'s CLUSTER NODES reply. Return only its own line and the lines that describe `others`."""
     wanted = (view, *others)
     return parse_peers(reply, view, *wanted)

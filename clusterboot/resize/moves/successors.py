@@ -1,8 +1,8 @@
 """Continues a move after its source or target has died, using the replica that takes over.
 
-That replica is called the "successor". On Valkey it inherits the open slots' states (importing or migrating),
-but on Redis it does not. Until a source's successor has these states, it reports moved keys as missing and
-accepts new values for them. As a result, a key can end up with two values (see `conflicting_values`).
+That replica is called the "successor". On Valkey, a successor inherits the open slots' states (importing or
+migrating). On Redis, it does not. Until a source's successor has these states, it reports moved keys as
+missing and accepts new values for them. So a key can end up with two values (see `conflicting_values`).
 
 After the source has failed over, the target also rejects all clients until it learns who owns the slots.
 """
@@ -35,7 +35,7 @@ from clusterboot.wire.replies import Command, Rejected
 _CLIENT_PAUSE: Command = ("CLIENT", "PAUSE", "500", "WRITE")
 _CLIENT_UNPAUSE: Command = ("CLIENT", "UNPAUSE")
 _MYID: Command = ("CLUSTER", "MYID")
-# Max seconds for asking all members for their slots when a move stops early.
+# When a move stops early, all members are asked for their slots. They get this many seconds to answer.
 _LOOK_SECONDS = 2.0
 
 FindOutdated = Callable[[str], Awaitable[Mapping[int, Sequence[str]]]]
@@ -54,14 +54,17 @@ class Successors:
         self.views = dict(views)
         self._original_primaries = [view.name for view in views.values() if not view.me.is_replica]
         self._member_ids = {view.id for view in views.values()}
-        self._successors: dict[str, str] = {}
-        # Each shard's nodes at the start, under the ID of every primary that the shard has had since.
-        self._shards = group_pairs((view.me.primary_id or view.id, view) for view in views.values())
+        self._successor_by_name: dict[str, str] = {}
+        # The nodes that each shard had at the start. A shard is listed under its original primary's ID, and
+        # also under the ID of each successor.
+        self._shard_by_primary_id = group_pairs(
+            (view.me.primary_id or view.id, view) for view in views.values()
+        )
 
     def current(self, name: str) -> View:
         """Return the named primary, or its successor if it has been replaced."""
-        while name in self._successors:
-            name = self._successors[name]
+        while name in self._successor_by_name:
+            name = self._successor_by_name[name]
         return self.views[name]
 
     def original(self, name: str) -> str:
@@ -86,8 +89,8 @@ class Successors:
     ) -> tuple[View, View] | None:
         """Return current views of a move's source and target, or of their successors if they have died.
 
-        Returns None if neither has died, or if a dead node has no replica. Waits until the dead node is back
-        or one of its replicas takes over, so the caller must set a time limit.
+        Returns None if neither has died, or if a dead node has no replica. Otherwise, waits until the dead
+        node is back or one of its replicas takes over. This wait has no limit, so the caller must set one.
 
         If `reopen` is true, `slots` were open between the two nodes, and are reopened between the returned
         nodes. `copies` are keys that the target may have received late, while the source still served them.
@@ -103,9 +106,11 @@ class Successors:
             commands = setslot_commands(slots, "MIGRATING", target.id) if reopen else []
             source = await self._wait_for_successor(source, *commands, outdated=outdated)
             if old_target not in dead:
-                target = await self._wait_until_loaded(target.name)  # it may own some of the slots by now
+                # Refresh the target's view, because the target may own some of the slots by now.
+                target = await self._wait_until_loaded(target.name)
                 if reopen and source.id != old_source.id:
-                    # Tell the target the new owner. It rejects this until it has heard of the new primary.
+                    # Tell the target that the successor owns the slots. The target rejects this until it has
+                    # heard of the failover, so retry.
                     remaining = slots - target.me.slots
                     await send_setslot(self._fleet, target, remaining, "NODE", source.id, retry_all=True)
         if old_target in dead:
@@ -120,7 +125,7 @@ class Successors:
         return source, target
 
     async def wait_if_dead(self, primaries: Iterable[View]) -> bool:
-        """Wait until any dead nodes among `primaries` have successors, and return whether there were any.
+        """Wait until all dead nodes among `primaries` have successors. Return whether any node was dead.
 
         The caller must set a time limit. Returns False if a dead primary has no replica, because the other
         primaries cannot continue in that case.
@@ -132,7 +137,7 @@ class Successors:
         return bool(dead)
 
     async def confirm_move(self, target: View, slots: Slots, tell: AnnounceOwner | None = None) -> float:
-        """Wait until all primaries know that `target` owns `slots`, and its replicas have the new keys.
+        """Wait until all primaries know that `target` owns `slots`, and `target`'s replicas have the keys.
 
         Returns how many seconds the replicas took. `tell` is passed to `wait_for_agreement`.
         """
@@ -146,13 +151,14 @@ class Successors:
             replicated.cancel()
 
     async def awaits_former_primary(self, primary: View) -> bool:
-        """Return whether a node may have replaced a primary that has not come back as a replica yet."""
+        """Return whether `primary` may have replaced a former primary that is not back as a replica yet."""
         other_primaries = (peer for peer in primary.peers if not peer.myself and not peer.is_replica)
         listed_ids = {peer.id for peer in other_primaries if not peer.handshake}
         non_member_ids = listed_ids - self._member_ids
-        if non_member_ids:  # a dead primary under `retire` that could not be forgotten first
+        if non_member_ids:
+            # This is a dead primary that the topology lists under `retire`. It could not be forgotten first.
             return True
-        former = [view for view in self._shards[primary.id] if view.id in listed_ids]
+        former = [view for view in self._shard_by_primary_id[primary.id] if view.id in listed_ids]
         if not former:
             return False
         latest = await slot_owners.read_peers(self._fleet, primary, *former)
@@ -160,26 +166,26 @@ class Successors:
 
     def in_same_shard(self, name: str, other: str) -> bool:
         """Return whether two members were in the same shard at the start."""
-        for shard in self._shards.values():
+        for shard in self._shard_by_primary_id.values():
             names = {view.name for view in shard}
             if name in names and other in names:
                 return True
         return False
 
     def _record_successor(self, old: View, new: View) -> None:
-        self._shards[new.id] = self._shards.get(old.id, [])
+        self._shard_by_primary_id[new.id] = self._shard_by_primary_id.get(old.id, [])
         self.views.pop(old.name, None)  # another source's window may have removed it already
         self.views[new.name] = new
-        self._successors.pop(new.name, None)  # a replaced node may have become the primary again
+        self._successor_by_name.pop(new.name, None)  # a replaced node may have become the primary again
         if new.name != old.name:
-            self._successors[old.name] = new.name
+            self._successor_by_name[old.name] = new.name
 
     async def _find_dead(self, primaries: Sequence[View]) -> list[View]:
         """Return the dead nodes among `primaries`, or [] if any of them has no replica to succeed it."""
         answers = await asyncio.gather(*map(self._has_died, primaries))
         dead = [view for view, has_died in zip(primaries, answers, strict=True) if has_died]
         for view in dead:
-            shard = self._shards.get(view.id, ())
+            shard = self._shard_by_primary_id.get(view.id, ())
             has_replica = len(shard) > 1
             if not has_replica:
                 return []
@@ -201,12 +207,12 @@ class Successors:
     async def _wait_for_successor(
         self, dead: View, *setslots: Command, outdated: FindOutdated | None = None
     ) -> View:
-        """Wait until `dead` is back as a primary or one of its replicas is promoted, and return that view.
+        """Wait until `dead` is back as a primary or a replica is promoted, and return that primary's view.
 
-        The `setslots` are sent to the new primary while its writes are paused. If the pause succeeded,
-        its `outdated` keys are also deleted before clients can write again.
+        The `setslots` are sent to the new primary while its writes are paused. If the pause succeeded, the
+        new primary's `outdated` keys are also deleted before clients can write again.
         """
-        shard = self._shards[dead.id]
+        shard = self._shard_by_primary_id[dead.id]
         waiting = [asyncio.create_task(self._wait_for_promotion(view, setslots, outdated)) for view in shard]
         try:
             done, _ = await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
@@ -240,7 +246,7 @@ class Successors:
         while True:
             try:
                 replies = await self._fleet.ask(name, *pause_commands, _MYID, INFO_REPLICATION)
-            except NodeFailed:  # it may come back
+            except NodeFailed:  # keep waiting, because the node may come back
                 await asyncio.sleep(FAST_POLL_SECONDS)
                 continue
             *pause_replies, node_id, replication = replies
@@ -248,7 +254,7 @@ class Successors:
             if has_told_id and node_id != view.id:
                 raise node_changed_error(view, "another node answers at its address")
             if parse_fields(replication).get("role") == "master":
-                with suppress(NodeFailed):  # it may come back
+                with suppress(NodeFailed):  # keep waiting, because the node may come back
                     if setslots:
                         await self._fleet.ask(name, *setslots)
                         is_paused = pause_replies == ["OK"]

@@ -13,8 +13,8 @@ from clusterboot.wire.replies import Command, Reply
 STATS: Command = ("INFO", "stats")
 # Redis 7.0 and later accept both sections in one command.
 STATS_AND_MEMORY: Command = (*STATS, "memory")
-# Counts error replies to move sources, primaries and replicas, but not to ordinary clients
-# (afterErrorReply in networking.c).
+# Counts the error replies that a node has sent to primaries, to replicas and to the sources of moves.
+# Errors to ordinary clients are not counted (afterErrorReply in networking.c).
 _ERRORS = "unexpected_error_replies"
 _EVICTED = "evicted_keys"
 
@@ -55,8 +55,8 @@ class TargetLosses:
     def memory_problem(self) -> Problem | None:
         """The problem to report if the target has filled up, although it was expected to have enough room.
 
-        A Redis task ignores the target's maxmemory, so the target evicts keys afterward. If the source has
-        also evicted keys, the cluster is used as a cache in which eviction is normal, and this is None.
+        A Redis task ignores the target's maxmemory, so the target evicts keys afterward. There is no problem
+        if the source has also evicted keys. The cluster is then used as a cache, where eviction is normal.
         """
         is_cache = to_int(self._source.info.get(_EVICTED, "")) > 0
         has_filled_up = self._exceeded_maxmemory or self._evicted > 0

@@ -11,7 +11,7 @@ from clusterboot.core.nodes.views import View, Views, to_int
 from clusterboot.core.results import PlannedMove
 from clusterboot.errors import Problem, refusal
 
-# Allows for hash tables that grow and for clients that keep writing.
+# The size of the incoming keys is multiplied by this, because hash tables grow and clients keep writing.
 _HEADROOM_FACTOR = 1.1
 
 
@@ -34,7 +34,7 @@ def memory_refusals(moves: Sequence[PlannedMove], views: Views) -> list[Problem]
 
 
 def _moved_bytes(move: PlannedMove, source: View) -> float:
-    """Return the size of a move's keys. If they were not measured, estimate their share of the source."""
+    """Return the size of a move's keys. If it is unknown, estimate it from the source's data size."""
     if move.size is not None:
         return move.size
     if not source.key_count:

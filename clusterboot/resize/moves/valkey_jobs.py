@@ -29,7 +29,7 @@ from clusterboot.wire.replies import Command, Rejected, explain_reply
 CANCEL_JOBS: Command = ("CLUSTER", "CANCELSLOTMIGRATIONS")
 _INFO_CLIENTS: Command = ("INFO", "clients")
 
-# After this many seconds in WAITING_TO_PAUSE, a job counts as stuck.
+# A job counts as starved (see `Window`) after this many seconds in the state WAITING_TO_PAUSE.
 STARVED_SECONDS = 2.0
 
 # Appears in INFO clients while a job has paused writes on the source.
@@ -72,34 +72,37 @@ class JobWindow(Window):
         for low, high in self.slots.ranges:
             bounds += [str(low), str(high)]
         command = ("CLUSTER", "MIGRATESLOTS", "SLOTSRANGE", *bounds, "NODE", self.target.id)
-        was_running = False  # whether the previous rejection said that the slots were already migrating
+        was_migrating = False  # whether the previous rejection said that the slots were already migrating
 
         async def try_start() -> NodeFailed | None:
             """Return None if the job has started, or an error that is worth a retry. Raise other errors."""
-            nonlocal was_running
+            nonlocal was_migrating
             answer = await self.ask_once(self.source, command)
             if isinstance(answer, NodeFailed):
-                # The job may have started anyway. If so, a second one for the same slots is rejected.
+                # The job may have started anyway. A retry is safe, because the source rejects a second job
+                # for the same slots.
                 return answer
             [reply] = answer
             if not isinstance(reply, Rejected):
                 return None
-            running = "already migrating" in reply
+            is_migrating = "already migrating" in reply
             not_served = "not served by this node" in reply
-            if running or not_served:
+            if is_migrating or not_served:
                 # The rejection may be due to this very job, if an earlier attempt has started it.
                 job, _ = await self._read_jobs()
                 if job is not None:
                     explains_reply = job.moved if not_served else not job.ended
                     if explains_reply:
                         return None
-            other_job_runs = running and was_running
+            # Blame another job only at the second such reply in a row. After the first reply, the job that
+            # caused it may have finished.
+            other_job_runs = is_migrating and was_migrating
             has_open_slots = "manually" in reply
             if has_open_slots or other_job_runs:
                 raise Refused(slots_moving_refusal(self.source.name, reply))
-            was_running = running  # the job may have finished since this reply; the next reply will show
+            was_migrating = is_migrating
             failed = NodeFailed(explain_reply(reply, self.source.name))
-            can_retry = running or reply.transient or "Unknown node name" in reply
+            can_retry = is_migrating or reply.transient or "Unknown node name" in reply
             if not can_retry:
                 raise failed
             return failed
@@ -112,8 +115,10 @@ class JobWindow(Window):
         """Wait until the job has finished on both nodes, or until `end` (loop time).
 
         This mainly polls INFO, which shows whether writes are paused. Listing the jobs is more expensive: it
-        takes 50 ms for 1,000 jobs. The returned job's `paused` is the longest interval between two replies
-        that showed no pause, so it also covers the time spent forking and deleting the keys.
+        takes 50 ms for 1,000 jobs.
+
+        The returned job's `paused` is the longest gap between two INFO replies that showed no pause. The
+        source does not reply while it forks or deletes the keys, so `paused` covers that time too.
         """
         longest_pause = 0.0
         was_paused = False
@@ -126,8 +131,8 @@ class JobWindow(Window):
             paused = _PAUSED in as_text(clients_info)
             if paused:
                 was_paused = True
-                # An idle target does not claim the slots until its next tick, up to 100 ms later, and writes
-                # stay paused until then. Any request wakes it up.
+                # Wake up the target; any request does that. An idle target would not claim the slots until
+                # its next tick, up to 100 ms later, and writes would stay paused until then.
                 with suppress(NodeFailed):
                     await self.fleet.ask(self.target.name, _INFO_CLIENTS, timeout=1.0)
             else:
@@ -152,7 +157,7 @@ class JobWindow(Window):
             await asyncio.sleep(_poll_interval(now() - start, paused=paused))
 
     async def cancel(self) -> None:
-        """Cancel the job, unless the source is running another job, which would be canceled with it."""
+        """Cancel the job, unless the source also runs another job. Valkey can only cancel all jobs."""
         _, jobs = await self._read_jobs()
         if self._is_only_job(jobs):
             await self.ask(self.source, CANCEL_JOBS)
@@ -167,13 +172,13 @@ class JobWindow(Window):
         return None, jobs
 
     async def _wait_for_target(self, job: Job) -> Job:
-        """Wait until a failed job has also stopped on the target; return it with both nodes' messages.
+        """Wait until a failed job has also stopped on the target; return the job with both nodes' messages.
 
-        Until then, the target is still deleting keys in these slots.
+        Until the job stops there, the target is still deleting keys in these slots.
         """
-        end = now() + MAX_SILENT_SECONDS
+        deadline = now() + MAX_SILENT_SECONDS
         if not job.ended or job.moved:
-            return job  # it has not failed
+            return job  # the job has not failed
         while True:
             reply = await self.ask(self.target, LIST_JOBS)
             jobs = parse_jobs(self.target.name, reply)
@@ -184,7 +189,7 @@ class JobWindow(Window):
                 raise NodeFailed(self.lost_writes_problem(job))
             if at_target.ended:
                 return job._replace(message=_join_messages(job.message, at_target.message))
-            if now() > end:
+            if now() > deadline:
                 raise NodeFailed(self.failure_problem(at_target))
             await asyncio.sleep(_POLL_SECONDS)
 
@@ -200,7 +205,7 @@ def _poll_interval(elapsed: float, *, paused: bool) -> float:
         return FAST_POLL_SECONDS / 5
     if elapsed < 1:
         return FAST_POLL_SECONDS
-    # Poll less often after a second: such a job is waiting for a child process, possibly for minutes.
+    # Poll less often after a second. By then, the job is waiting for a child process, possibly for minutes.
     return 4 * FAST_POLL_SECONDS
 
 
@@ -220,26 +225,29 @@ def _join_messages(source_message: str, target_message: str) -> str:
 class ValkeyPace(JobPace):
     """Limits the size of a job according to how long it blocks the source's clients.
 
-    The source forks, which blocks it for 3 ms with 2 million small keys and for 20 ms with 20 million. It
-    serves clients during the snapshot: 1.3 ms per 1,000 keys, plus 100 ms for the servers' ticks. At the end,
-    it pauses all writes for about 15 ms and then deletes the keys in one go. That takes 1 to 2 ms per 1,000
-    keys, or 9 ms if the source lists 1,000 finished jobs.
+    A job has three phases:
 
-    If slots have few keys, jobs are kept so small that clients hardly notice them. If slots have many keys, a
-    move made of such small jobs would take minutes and delay requests ten times a second, so it uses fewer,
-    larger jobs instead.
+    - The source forks. That blocks it for 3 ms with 2 million small keys, and for 20 ms with 20 million.
+    - The source sends the snapshot and keeps serving clients. That takes 1.3 ms per 1,000 keys, plus 100 ms
+      for the servers' ticks.
+    - The source pauses all writes for about 15 ms, and then deletes all moved keys at once. Deleting takes
+      1 to 2 ms per 1,000 keys, or 9 ms per 1,000 keys if the source lists 1,000 finished jobs.
 
-    The fork and the pause do not depend on the size of the job. If they alone block the source for longer
-    than intended, smaller jobs would not help, and would only repeat them more often.
+    If slots have few keys, jobs are kept so small that clients hardly notice them. If slots have many keys,
+    the move uses fewer, larger jobs. With small jobs, such a move would take minutes and delay requests ten
+    times a second.
+
+    The fork and the pause do not depend on the size of the job. If these two alone block the source for
+    longer than intended, smaller jobs would not help. They would only cause more forks and pauses.
     """
 
     exclusive = False
     # A small job moves up to this many slots.
     _SMALL_SLOTS = 600
-    # Large jobs are used instead if that many slots hold, on average, more than this many keys or bytes.
+    # Large jobs are used instead if _SMALL_SLOTS slots hold, on average, more than this many keys or bytes.
     _MANY_KEYS = 25_000
     _MANY_BYTES = 50_000_000
-    # The keys in the first job.
+    # The number of keys in the first job.
     _SMALL_JOB_KEYS = 8_000
     _LARGE_JOB_KEYS = 25_000
     # The seconds for which a job should block its source.
@@ -247,11 +255,12 @@ class ValkeyPace(JobPace):
     _LARGE_JOB_PAUSE = 0.18
     # Deleting this many keys adds little to the fork and the pause.
     _FEW_KEYS = 2_500
-    # A starved job (see `Window`) halves the slot limit, which doubles every _RECOVERY_JOBS successful jobs.
+    # A starved job (see `Window`) halves the slot limit. The limit doubles after this many successful jobs.
     _RECOVERY_JOBS = 8
-    # If a job blocked clients for longer than this, rest for half as long, so that they can catch up.
+    # If a job blocked clients for longer than this, wait before the next job so that clients can catch up.
+    # The wait lasts half as long as the clients were blocked.
     _NOTICEABLE_SECONDS = 0.08
-    # The longest such rest.
+    # The longest such wait.
     _MAX_REST_SECONDS = 0.25
 
     def __init__(self, source: View) -> None:
@@ -297,20 +306,21 @@ class ValkeyPace(JobPace):
         if keys <= self._FEW_KEYS or slots == 1:
             self._had_small_job = True
         unavoidable_pause = self._min_pause if self._had_small_job else 0.0
-        # The next job may have this many times the keys of this job.
+        # The next job may move `factor` times as many keys as this job.
         factor = self.ideal_seconds(unavoidable_pause) / max(seconds, 0.001)
         was_near_limit = keys > self.keys // 4  # a job far below the key limit says little about that limit
         took_too_long = factor < 1
         if was_near_limit or took_too_long:
             allowed_pause = max(self._ideal_pause, 1.5 * unavoidable_pause)
             factor = min(factor, allowed_pause / max(paused, 0.001))
-            keys_in_half_a_slot = keys / slots / 2  # `next_window` rounds down to whole slots
+            # Add half a slot, because `next_window` rounds down to whole slots.
+            keys_in_half_a_slot = keys / slots / 2
             wanted = int((keys + keys_in_half_a_slot) * factor)
             lowest = max(self._min_keys, self.keys // 4)
             highest = 4 * self.keys
             self.keys = max(lowest, min(highest, wanted))
 
     def record_starvation(self, slots: int) -> None:
-        """Halve the slot limit after a job with this many `slots` starved (see `Window`)."""
+        """Halve the slot limit after a starved job (see `Window`). `slots` is the job's number of slots."""
         self.slots = min(self.slots, max(1, slots // 2))
         self._jobs_since_starved = 0

@@ -27,7 +27,7 @@ _MAX_LOOK_AGE_SECONDS = 0.5
 class DiskUpdate:
     """The work of updating the nodes' files. It is `due` at the start of a run, and again after any move.
 
-    If the run has moved no keys, this only completes the work of a killed run.
+    If this run has moved no keys, the update only completes the work of a killed run.
     """
 
     def __init__(self, run: Run, saves: PendingSaves) -> None:
@@ -41,17 +41,22 @@ class DiskUpdate:
         return bool(self._run.rebalance.moved.slots) or self._run.rebalance.repaired
 
     def note_keys(self, views: Views) -> None:
-        """Remember the nodes that have keys, to tell later which ones this run has drained."""
+        """Remember which nodes have keys. That later shows which nodes this run has drained."""
         self._names_that_had_keys |= {name for name, view in views.items() if view.key_count}
 
     async def __call__(self, goal: Goal) -> Goal:
-        """Update the files, and return the next goal. If a node is lost, wait for it and stay due."""
+        """Update the files, and return the next goal.
+
+        If a node is lost, this waits for that node, and the update stays `due`.
+        """
         run = self._run
         views = goal.views
         start = now()
         try:
             stale_disks = await self._stale_drained_nodes(views)
-            # The targets of this run have saved. A killed run may have had other targets.
+            # This run's targets have already saved, but a killed run may have had other targets that have
+            # not. A stale dump.rdb may be the only file with the moved keys, so all serving nodes save before
+            # such a file is overwritten.
             if stale_disks:
                 possible_targets = serving_nodes(views)
             else:
@@ -74,7 +79,7 @@ class DiskUpdate:
         return await asyncio.gather(*(read_persistence(self._run.fleet, view) for view in nodes))
 
     async def _stale_drained_nodes(self, views: Views) -> list[Persistence]:
-        """Return the nodes without slots whose dump.rdb still has the keys that they gave up."""
+        """Return the disks of nodes that have no slots, but still have their former keys in dump.rdb."""
         without_slots = [view for view in views.values() if not views.primary_of(view).me.slots]
         drained = await self._read_disks(without_slots)
         senders = {disk.view.name for disk in drained if disk.may_have_sent_keys}
@@ -84,7 +89,8 @@ class DiskUpdate:
                 return False
             if disk.view.name in self._names_that_had_keys:
                 return True
-            # No field shows that a SAVE came after an atomic move, but a rerun must not save again and again.
+            # No INFO field shows whether a SAVE came after an atomic move. So any SAVE is accepted unless
+            # writes have followed it. Otherwise, every rerun would save again.
             unsaved = disk.has_unsaved_writes or "cmdstat_save" not in disk.info
             shard_may_have_sent = views.primary_of(disk.view).name in senders
             return shard_may_have_sent and disk.has_stale_rdb and unsaved
@@ -92,7 +98,7 @@ class DiskUpdate:
         return [disk for disk in drained if is_stale(disk)]
 
     async def _earlier_targets(self, views: Views) -> set[str]:
-        """Return the shards that may have unsaved keys from a run which this one has resumed."""
+        """Return the nodes of all shards that may have received keys in a killed run and not saved them."""
         if not self._has_moved:
             return set()
         sources = self._saves.sources
@@ -114,7 +120,8 @@ class DiskUpdate:
             if not has_aof_move_bug(view):
                 continue
             disk = await read_persistence(run.fleet, view)
-            # Nodes do not report when they last rewrote their AOF, only whether they were ever told to.
+            # A node does not report when it last rewrote its AOF, only whether it has run BGREWRITEAOF. So
+            # trust an earlier rewrite only if this run has moved nothing.
             may_need_rewrite = self._has_moved or not disk.has_executed("bgrewriteaof")
             if may_need_rewrite and await _has_wrong_aof(run.fleet, disk):
                 run.report(Note(f"rewriting the AOF of {view.name}"))
@@ -122,7 +129,7 @@ class DiskUpdate:
 
 
 async def _has_wrong_aof(fleet: Asker, disk: Persistence) -> bool:
-    """Return whether a node that `has_aof_move_bug` has received slots in the way that it gets wrong."""
+    """Return whether a node has received slots in a way that triggers its AOF bug (`has_aof_move_bug`)."""
     if disk.view.kind == "redis":
         return disk.has_executed("restore-asking")
     if disk.config.get(AOF_PREAMBLE) == "yes" or not disk.has_executed("cluster|syncslots"):

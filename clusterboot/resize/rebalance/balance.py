@@ -22,7 +22,7 @@ from clusterboot.resize.rebalance.slot_survey import describe_top_key, measure_l
 _LOAD_SECONDS = 60
 # Seconds between countdown messages.
 _COUNTDOWN_SECONDS = 5
-# Max oversized slots to warn about, each with one of its keys.
+# Max oversized slots to warn about. Each warning describes one key of its slot.
 _MAX_WARNINGS = 3
 _LABELS = {"keys": "all keys", "memory": "the memory", "load": "the load"}
 
@@ -45,7 +45,9 @@ async def measure_slots(run: Run, goal: Goal) -> Goal:
         contents = contents._replace(load=await _measure_load(run, goal))
     run.rebalance.contents = contents
     goal = await poll_goal(run)
-    note_progress()  # this happens once per run, and the next checks may list the same keys again
+    # Note progress, because the next checks may list the same keys again, and a repeat is not progress. This
+    # call cannot hold off the timeout forever, because slots are measured only once per run.
+    note_progress()
     run.warn(await _oversized_warnings(run, goal, contents))
     return goal
 
@@ -53,7 +55,7 @@ async def measure_slots(run: Run, goal: Goal) -> Goal:
 async def _measure_load(run: Run, goal: Goal) -> dict[int, int]:
     """Return the load of each slot.
 
-    The measurement is repeated if a node restarts or takes over during it, because that node has counted only
+    The measurement is repeated if a node restarts or takes over in the meantime. Such a node has counted only
     part of the load.
     """
     retry_note = ""  # added to the countdown messages of a repeated measurement
@@ -96,9 +98,9 @@ async def _count_load(run: Run, owners: Sequence[View], retry_note: str) -> dict
     async def wait() -> None:
         for seconds_left in range(_LOAD_SECONDS, 0, -_COUNTDOWN_SECONDS):
             run.report(Note(f"measuring slot load{retry_note}: {seconds_left} s left"))
-            # All repeats have the same `retry_note`, so only the first repeat counts as progress. Otherwise,
-            # a node that keeps crashing would keep the run from ever timing out. The countdown is negated,
-            # because only rising numbers are progress.
+            # All repeated measurements have the same `retry_note`, so only the first repeat counts as
+            # progress. Otherwise, a node that keeps crashing would keep the run from ever timing out. The
+            # countdown is negated, because only rising numbers are progress.
             note_progress(-seconds_left, key=("load", retry_note))
             await asyncio.sleep(min(seconds_left, _COUNTDOWN_SECONDS))
 
@@ -132,7 +134,7 @@ def _load_unknown_warning(nodes: Sequence[View]) -> Problem:
 
 
 async def _oversized_warnings(run: Run, goal: Goal, contents: SlotUsage) -> list[Problem]:
-    """Warn about slots that are each larger than any primary's share, because no move can balance them."""
+    """Return warnings about slots that are larger than any primary's share. No move can balance them."""
     nodes = run.topology.without_leaving.nodes
     weights = [node.weight for node in nodes if goal.target.places[node.name].role == "primary"]
     largest_share_percent = 100 * max(weights) / sum(weights)

@@ -1,8 +1,9 @@
 """Takes spare replicas out of their shards, one at a time, and turns them into empty primaries.
 
-A replica loses its keys in the process, in memory and on disk, so it is checked immediately beforehand. Its
-primary must answer and must have everything that the replica has. `plan/steps` chooses the command. If that
-command is a reset, the node rejoins the cluster in the next plan, like any new node.
+A replica loses its keys in the process, in memory and on disk. So the replica is checked immediately
+beforehand: its primary must answer, and must have everything that the replica has. `plan/steps` chooses the
+command that detaches the replica. If that command is a reset, the node rejoins the cluster in the next plan,
+like any new node.
 """
 
 from __future__ import annotations
@@ -45,8 +46,8 @@ async def detach(
         disk = await read_persistence(fleet, views[step.node])
         await _check_spare(fleet, step)
         if step.changes_id:
-            # Forget the old ID before the reset. In the other order, a run that is killed in between would
-            # leave the members with an ID that no later run can match to this node.
+            # Make the members forget the old ID before the reset. In the other order, a run could be killed
+            # between the two steps. The members would then keep an ID that no run can match to this node.
             replica = members.pop(step.node)  # after its reset, it is no longer a member
             forget_steps = [Forget(node=name, peer=step.node, id=replica.id) for name in members]
             await actor.send(forget_steps, views)
@@ -54,7 +55,7 @@ async def detach(
             if failures:
                 raise NodeFailed(*failures)
             await _check_spare(fleet, step)
-        # Zero seconds allow only one attempt, which directly follows the check.
+        # With `seconds=0.0` there is no retry, so the step is sent only directly after the check.
         await send_or_fail(actor, [step], views, seconds=0.0, then=commands_after_reset(disk))
         disk_warnings = await persist(fleet, disk, disk.commands_after_reset)
         warn(disk_warnings)
@@ -63,7 +64,7 @@ async def detach(
 def was_interrupted(step: Detach, views: Views) -> bool:
     """Return whether an earlier run made members forget the replica, but stopped before resetting it.
 
-    Those members would reject the replica for a minute.
+    Those members would reject the replica for a minute after forgetting it.
     """
     replica = views[step.node]
     if not step.changes_id:

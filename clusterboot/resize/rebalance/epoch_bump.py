@@ -2,7 +2,7 @@
 
 In a dispute, some nodes do not accept a slot's owner because its epoch is too low. The new epoch applies to
 every slot that the owner claims, and a node that loses a slot deletes its keys. So the epoch is bumped only
-if no slots are moving, and no other node claims the owner's slots or has keys in them.
+if no slots are moving, and if no other shard claims the owner's slots or has keys in them.
 """
 
 from __future__ import annotations
@@ -23,11 +23,12 @@ from clusterboot.errors import NodeFailed
 from clusterboot.resize.rebalance.role_changes import send_or_fail
 from clusterboot.wire.ask import Asker
 
+# Seconds between the two looks. A dispute is resolved only if both looks show it.
 _RECHECK_SECONDS = 0.3
 
 
 async def resolve_disputes(fleet: Asker, actor: Actor, names: Collection[str]) -> None:
-    """Give each disputed owner the highest epoch. Raises NodeFailed if that could cost another node keys."""
+    """Give each disputed owner the highest epoch. Raises NodeFailed if another node could lose keys."""
     first_look = await look_at(fleet, names)
     earlier_views = first_look.all_views
     if not find_disputes(earlier_views):
@@ -52,7 +53,7 @@ async def _check_claims(fleet: Asker, owner: View, disputed: Slots, views: Views
         if is_in_owners_shard:
             continue
         at_risk = other.me.slots & owner.me.slots
-        # There is no way to count the keys that a replica hides.
+        # Skip the count on a replica that hides keys, because there is no way to count those keys.
         hides_keys = other.me.is_replica and other.hides_unowned_keys
         if other.key_count and not hides_keys:
             keys_by_slot = await count_keys(fleet, other, owner.me.slots)

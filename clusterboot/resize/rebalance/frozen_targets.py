@@ -1,12 +1,12 @@
-"""Keeps a move's target that has frozen from taking its shard back from the replica that has replaced it.
+"""Keeps a move's frozen target from taking its shard back after a replica has replaced that target.
 
-A move raises its target's epoch, and that command can wait in the socket of a frozen server. If a replica is
-elected in that time, the server gets the same epoch when it resumes, and wins if its ID is lower. The replica
-then syncs from it, and drops all writes since the election. A server that crashes just after the command
-comes back with that epoch too.
+A move sends its target a command that raises the target's epoch. If the target is frozen, that command can
+wait in its socket while one of its replicas is elected. When the target resumes, it gets the same epoch as
+the elected replica, and the target wins if its ID is lower. The replica then syncs from the target, and drops
+all writes since the election. A target that crashes just after the command also comes back with that epoch.
 
 So an elected replica's epoch is raised by two. CLUSTER BUMPEPOCH does nothing on a node that has the highest
-epoch, so another primary goes first.
+epoch, so another primary bumps its own epoch first.
 """
 
 from __future__ import annotations
@@ -28,13 +28,13 @@ from clusterboot.wire.ask import CLUSTER_INFO, ask_or_raise, poll_while
 
 # Seconds between two looks at a target's replica. An election takes longer.
 _WATCH_SECONDS = 0.25
-# Max seconds for raising an epoch. The other primaries may all be waiting for a reply from the target, for up
-# to 30 s. The user has to hear of a failure before the run times out.
+# Max seconds for raising an epoch. This must exceed 30 s, because all other primaries may be waiting that
+# long for a reply from the target. But it must be short enough to warn the user before the run times out.
 _PROTECT_SECONDS = 35.0
 
 
 class FrozenTargets:
-    """Watches the replicas of the targets, from their first move until all nodes have answered again."""
+    """Watches each target's replicas, from the target's first move until all nodes have answered again."""
 
     def __init__(self, run: Run, mover: Mover) -> None:
         self._run = run
@@ -56,7 +56,8 @@ class FrozenTargets:
         """Stop watching after a look at all nodes. Raises NodeFailed if a target has taken its shard back."""
         self._stop_watching()
         raise_problems(lost_writes_problem(candidate, views) for candidate in self._candidates.values())
-        # Equal epochs may not be resolved yet, so a target stays suspect until it has stepped down.
+        # Keep a candidate for the next check while its target is still a primary. If the target and the
+        # replica have equal epochs, the target may yet win.
         primaries = {view.name for view in views.primaries}
         for name, candidate in list(self._candidates.items()):
             if candidate.primary.name not in primaries:
@@ -108,7 +109,7 @@ class FrozenTargets:
         return await self._raise_epoch(elected, above=other)
 
     async def _raise_epoch(self, view: View, *, above: View) -> bool:
-        """Give a primary a higher epoch than that of `above`. Returns whether that has worked."""
+        """Give the primary `view` a higher epoch than `above` has. Returns whether that has worked."""
         epoch = await self._read_epoch(above, "cluster_my_epoch")
         tell_if_behind = partial(self._tell_epoch_if_behind, sender=above, receiver=view, epoch=epoch)
         is_still_behind = await poll_while(tell_if_behind, GOSSIP_SECONDS)
@@ -120,7 +121,7 @@ class FrozenTargets:
         return True
 
     async def _tell_epoch_if_behind(self, sender: View, receiver: View, epoch: int) -> bool:
-        """Return whether `receiver` has yet to hear of an epoch, and if so, have `sender` tell it."""
+        """Return whether `receiver` has yet to hear of `epoch`. If so, have `sender` send it a MEET."""
         known_epoch = await self._read_epoch(receiver, "cluster_current_epoch")
         if known_epoch >= epoch:
             return False

@@ -1,4 +1,4 @@
-"""Checks the nodes that are about to get slots for what the application needs from them."""
+"""Checks that the nodes which are about to get slots have what the application needs."""
 
 from __future__ import annotations
 
@@ -14,7 +14,8 @@ from clusterboot.resize.handover import check_users, index_warnings
 
 async def check_new_owners(run: Run, steps: Sequence[Step], views: Views) -> None:
     """Raise an error if `steps` would lock clients out, and warn about lesser harm. Changes nothing."""
-    if not run.request.take_over:  # a missing user must not hold up the recovery from a lost node
+    # Skip the check of ACL users in a takeover. A missing user must not delay the recovery from a lost node.
+    if not run.request.take_over:
         acted = bool(run.actor.done)
         await check_users(run.fleet, run.topology, views, steps, run.warn, acted=acted)
     run.warn(await index_warnings(run.fleet, views, steps))

@@ -1,8 +1,8 @@
 """The commands that each member's ACL user needs for a rebalance, checked before the first change.
 
 All members need the same permissions, because any member may replace another in a failover. docs/acl.md
-has the ACL rules. Each command is tested with a "probe", a harmless form of the command that a server in any
-state either rejects or runs without changing anything.
+has the ACL rules. Each command is tested with a "probe", which is a harmless form of the command. Whatever
+state a server is in, it either rejects the probe or runs it without changing anything.
 """
 
 from __future__ import annotations
@@ -78,7 +78,7 @@ def needed_permissions(run: Run, goal: Goal, *, unserved: bool) -> Iterator[tupl
     may_move_slots = measures_slots or copies_keys or replicates_last or MoveSlots in step_types
     # Redis needs no job permissions: if the user may not start migration tasks, slots are copied instead.
     valkeys = (view for view in views.values() if view.kind == "valkey")
-    # A node supports jobs if it could use them with a node like itself.
+    # A node supports jobs if nothing would prevent an atomic move between two nodes just like it.
     job_nodes = {view.name for view in valkeys if not non_atomic_reason(source=view, target=view)}
     common: list[Command] = []
     if any(view.me.is_replica for view in views.values()):
