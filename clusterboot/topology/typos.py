@@ -1,6 +1,6 @@
 """Find typos in a topology file: lookalike characters, missing spaces and misspelled words.
 
-All of these can be valid in zones, passwords and comments, so only rejected values are searched.
+The search covers only rejected values, because such text can be valid in a zone, a password or a comment.
 """
 
 from __future__ import annotations
@@ -13,15 +13,17 @@ from typing import NamedTuple
 from clusterboot.topology.excerpts import Span, span_of_index
 from clusterboot.topology.keys import SECTIONS
 
-# Lookalikes that cannot be derived from Unicode properties. The last row is Cyrillic.
+# A lookalike is a non-ASCII character that looks like ASCII text. This table has the lookalikes that cannot
+# be derived from Unicode properties. Its last row has Cyrillic letters.
 _ASCII_BY_CHAR = {
     **dict.fromkeys("−•·⁃", "-"),  # each of these characters looks like "-"
     **dict.fromkeys("‘’‚‛′", "'"),
     **dict.fromkeys("“”„‟″«»", '"'),
-    **dict(zip("∶。、【】", ":.,[]", strict=True)),  # paired by position, as in the last row
+    **dict(zip("∶。、【】", ":.,[]", strict=True)),  # each character maps to the one at the same position
     "…": "..",
     **dict(zip("асеорхуі", "aceopxyi", strict=True)),
 }
+# In Unicode, Cf stands for invisible format characters, Zs, Zl and Zp for separators, and Pd for dashes.
 _ASCII_BY_CATEGORY = {"Cf": "", "Zs": " ", "Zl": " ", "Zp": " ", "Pd": "-"}
 _ALL_KEYS: list[str] = []
 for _section in SECTIONS.values():
@@ -32,11 +34,12 @@ LINE_START = r"^\s*(?:-\s+)*"
 _COLON_WITHOUT_SPACE = r":(?=[^\s,}])"
 # As in "port:7001" and "port=7001".
 _NO_SPACE = rf"{LINE_START}({ANY_KEY})\s*(?:{_COLON_WITHOUT_SPACE}|=)"
-# Like `_NO_SPACE`, but also matches an address with no space after its dash.
+# Like `_NO_SPACE`, but also matches a list entry with no space after the dash, as in "-10.0.0.1:6379".
 _NO_SPACE_IN_LINE = rf"{_NO_SPACE}|\s*-(?=[^\s-].*:)"
 # As in "nodes" and "port 7001".
 _NO_COLON = rf"{LINE_START}({ANY_KEY})(?=\s*$|\s+[^\s:=])"
-# The YAML structure before a value: indentation, dashes and keys. The last pattern adds the opening quote.
+# `_STRUCTURE` matches the YAML syntax before a value: indentation, dashes and keys. `_STRUCTURE_AND_QUOTE`
+# also matches the opening quote of a key's value.
 _BRACE_OR_COMMA = r"[{,]\s*"
 _OPTIONAL_QUOTE = r"['\"]?"
 _KEY_AND_COLON = rf"{_OPTIONAL_QUOTE}(?:{ANY_KEY}){_OPTIONAL_QUOTE}\s*:\s*"
@@ -58,7 +61,10 @@ class Typo(NamedTuple):
 
 
 def ascii_of(char: str) -> str | None:
-    """Return the ASCII text that `char` looks like, "" if it is invisible, or None if not a lookalike."""
+    """Return the ASCII text that `char` looks like.
+
+    Returns "" if `char` is invisible, and None if it is not a lookalike.
+    """
     if char.isascii():
         return None
     plain = _ASCII_BY_CHAR.get(char)
@@ -99,7 +105,10 @@ def _to_ascii_in_place(text: str) -> str:
 def typo_in_value(span: Span, message: str, secret: bool) -> Typo | None:
     """Return the typo, if any, in the rejected key or value at `span`.
 
-    If `secret` is set, the text may be a password, so none of its characters are shown.
+    `message` says why the text was rejected. It is appended to the message about a lookalike.
+
+    `secret` means that the text may be a password. Lookalikes are not reported then, because that would show
+    a character of the password.
     """
     text = span.source
     key_without_space = re.match(_NO_SPACE, text)
@@ -142,7 +151,10 @@ def has_content(row: str) -> bool:
 
 
 def _typo_in_structure(row: str, structure: str, start: Span) -> Typo | None:
-    """Return the typo in one line. Lookalikes count only in the parts that match the pattern `structure`."""
+    """Return the typo in one line, if any.
+
+    A lookalike is reported only if it is in a part of the line that matches the pattern `structure`.
+    """
     key_without_space = re.match(_NO_SPACE_IN_LINE, row)
     if typo := _space_typo(key_without_space, start):
         return typo
@@ -154,7 +166,10 @@ def _typo_in_structure(row: str, structure: str, start: Span) -> Typo | None:
 
 
 def typo_in_closing_char(text: str, start: int) -> Typo | None:
-    """Return the lookalike that was meant to close the quote or bracket that opens at `start`."""
+    """Return the typo if a lookalike takes the place of a closing quote or bracket.
+
+    `start` is the index of the opening quote or bracket.
+    """
     opening = text[start : start + 1]  # empty at the end of the text
     closing = _CLOSING_CHARS.get(opening)
     if closing is None:
@@ -188,13 +203,13 @@ def _colon_typo(row: str, start: Span) -> Typo | None:
 
 
 def _lookalike_typo(text: str, indexes: Iterable[int], start: Span | None = None) -> Typo | None:
-    """Return the first lookalike at one of `indexes`."""
+    """Return the typo for the first lookalike at one of `indexes`. `text` begins at the position `start`."""
     for index in indexes:
         char = text[index]
         meant = ascii_of(char)
         if meant is None:
             continue
-        # A letter with no ASCII letter next to it probably belongs to a word in another script, so skip it.
+        # Skip a letter that has no ASCII letter next to it. It probably belongs to a word in another script.
         with_neighbors = text[max(0, index - 1) : index + 2]
         if meant.isalpha() and not re.search("[A-Za-z]", with_neighbors):
             continue
@@ -214,7 +229,7 @@ def _lookalike_typo(text: str, indexes: Iterable[int], start: Span | None = None
 
 
 def _describe(text: str) -> str:
-    """Return how a message shows the ASCII text that was meant."""
+    """Format the intended ASCII text for a message."""
     if text == " ":
         return "a space"
     if text == "'":

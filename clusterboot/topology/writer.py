@@ -1,6 +1,7 @@
 """Generate new topology files: a starter file, or a file that describes a running cluster.
 
-The lines are built by hand, because PyYAML cannot write comments. Nothing is validated here, only in `load`.
+The lines are built by hand, because PyYAML cannot write comments. This module validates nothing. `load` does
+that when it reads the file.
 """
 
 from __future__ import annotations
@@ -30,10 +31,11 @@ def starter_yaml(
     spare: Endpoint | None = None,
     primaries: int = 0,
 ) -> str:
-    """Return a file with `entries` (addresses and ranges) as its nodes, and common keys commented out.
+    """Return a starter file whose nodes are `entries` (addresses and ranges).
 
-    Every comment line after `version` can be uncommented. One of them adds a node at `spare`. Another
-    sets `primaries`, and is left out if that is 0.
+    The file shows common keys as comments. The user can uncomment any comment line after `version`. If
+    `spare` is given, one such line adds a node at that address. If `primaries` is not 0, another line sets
+    the number of primaries.
     """
     lines = [f"# {_KEYS_TIP}", "version: 1", "nodes:"]
     lines += [f"  - {format_value(entry)}" for entry in entries]
@@ -54,10 +56,10 @@ def starter_yaml(
 def live_cluster_yaml(
     topology: Topology, source: str, auth: Auth | None = None, tls: Tls | None = None
 ) -> str:
-    """Return the file that describes a running cluster. `source` is the node that it was read from.
+    """Return the file that describes a running cluster.
 
-    `goal.describe` builds `topology`. The members under `retire` are commented out, because they may come
-    back.
+    `topology` comes from `goal.describe`. `source` is the node from which the cluster's state was read. The
+    members under `retire` are commented out, because they may come back.
     """
     lines = [f"# Generated from the running cluster at {source}.", f"# {_KEYS_TIP}", "version: 1", "nodes:"]
     lines += [f"  - {format_mapping(_node_fields(node))}" for node in topology.nodes]
@@ -72,7 +74,7 @@ def live_cluster_yaml(
     if topology.replicas:
         lines.append(f"replicas: {topology.replicas}  # per primary; applies to nodes that you add")
     not_replicas = [node for node in topology.nodes if node.role != "replica"]
-    # A node whose `slots` is None counts, because it gets its slots automatically.
+    # A node whose `slots` is None also counts as a primary, because it gets its slots automatically.
     primaries = [node for node in not_replicas if node.slots != NO_SLOTS]
     if topology.slots == "none":
         lines.append("slots: none")
@@ -83,7 +85,7 @@ def live_cluster_yaml(
 
 
 def throwaway_yaml(topology: Topology, auth: Auth | None) -> str:
-    """Return the file of a throwaway cluster, whose nodes have explicit roles and slots and share `auth`."""
+    """Return the file of a throwaway cluster. Its nodes have explicit roles and slots, and all use `auth`."""
     lines = ["version: 1", "nodes:"]
     for node in topology.nodes:
         fields = _node_fields(node._replace(auth=None))

@@ -29,19 +29,20 @@ from clusterboot.topology.typos import closest_match, to_ascii
 from clusterboot.topology.writer import format_value
 
 _MODERN_TERMS = {"master": "primary", "slave": "replica"}
-# How much of a wrong value is compared with the valid choices.
+# Only this many characters of a wrong value are compared with the valid choices.
 _MAX_WORD_LENGTH = 40
 # The name of the file's top level in `SECTIONS`.
 _TOP_LEVEL = ""
-# Alternative names for keys: the section, a pattern for the name, and our key.
+# Other names that users may write for a key. Each row has the section, a pattern for the other name, and the
+# correct key.
 _KEY_ALIASES = (
     (_TOP_LEVEL, "hosts|members|instances|endpoints|seeds|startup_nodes", "nodes"),
     (_TOP_LEVEL, "replicas.*", "replicas"),  # replicas_per_primary
     ("nodes", "primary([_-]?of)?", "replica_of"),
     ("tls", "ca.*", "ca"),  # ca_cert, cafile
 )
-# The options from which `init` and `status HOST:PORT` fill in these keys.
-_LOGIN_OPTIONS: dict[KeyPath, str] = {
+# `init` and `status HOST:PORT` fill in each of these keys from a command-line option.
+_LOGIN_OPTION_BY_PATH: dict[KeyPath, str] = {
     ("auth", "username"): "--username",
     ("auth", "password_env"): "--password-env",
     ("auth", "password_file"): "--password-file",
@@ -50,7 +51,8 @@ _AUTH_HINT = "use auth: {password_env: REDIS_PASSWORD}, and set that environment
 _NAME_VALUE_HINT = "use 'name: value', with a space after the ':'"
 _HOST_AND_PORT = r"([\w.-]+):(\d+)"
 _WORD = r"[a-z/][\w./-]*"
-# Each row has the requirements that it applies to, a pattern for the value, and a hint. The first match wins.
+# Hints for wrong values. Each row has one or more specs, a pattern and a hint. A row matches a value that
+# violates one of the specs and matches the pattern. The first matching row wins.
 _HINTS = (
     ((keys.VERSION,), ".*", "set version: 1"),
     ((keys.NODES, keys.MEMBERS), "-.*", "add a space after each '-'"),
@@ -69,13 +71,14 @@ _HINTS = (
 
 
 def explain_violations(violations: Iterable[Violation], values: Any, span: Span, problems: Problems) -> None:
-    """Add a problem for each of `violations`. `values` and `span` are those of the whole file.
+    """Add a problem for each of `violations`. `values` and `span` describe the whole file.
 
-    A node in another tool's format is reported as a single problem, with the text to replace it with.
+    A node in another tool's format is reported as a single problem. The hint then shows the node in
+    clusterboot's format.
     """
     for path, group in groupby(violations, key=_node_path):
         if problems.is_full():
-            return  # building the messages is slow
+            return  # stop early, because building the messages is slow
         node_violations = list(group)
         first = node_violations[0]
         rewritten = None
@@ -87,7 +90,7 @@ def explain_violations(violations: Iterable[Violation], values: Any, span: Span,
             problems.add("topology-missing-key", message, first.span, hint=hint)
             continue
         if rewritten:
-            # Report only one violation, and prefer one that points at something in the file.
+            # Report only one violation. Prefer one that is about text in the file, not about a missing key.
             present = [violation for violation in node_violations if violation.value is not MISSING]
             chosen = present[0] if present else first
             node_violations = [chosen]
@@ -107,7 +110,7 @@ def _is_in_node_list(violation: Violation) -> bool:
 
 
 def _node_path(violation: Violation) -> KeyPath:
-    """Return the path of the node that a violation is about, or its own path if it is not about a node."""
+    """Return the path of the node that contains a violation. Outside a node, return the violation's path."""
     if _is_in_node_list(violation):
         return violation.path[:2]  # the key of the list, and the index in it
     return violation.path
@@ -123,7 +126,7 @@ def _looks_foreign(violation: Violation) -> bool:
     if not path_in_node:  # the whole node, or the whole list
         return True
     if path_in_node == ("port",) and re.fullmatch("[0-9_]+", violation.span.text or ""):
-        return False  # it only has extra quotes or zeros
+        return False  # the port only has extra quotes, zeros or underscores
     is_about_address = path_in_node == ("host",) or path_in_node == ("port",)
     return is_about_address or violation.value is MISSING
 
@@ -147,7 +150,8 @@ def _report_missing_key(violation: Violation, problems: Problems, rewritten: str
     span = violation.span
     missing_key = path[-1]
     for key in islice(span.keys, MAX_PROBLEMS):
-        # The key may be there, but misspelled, after an invisible character, or without a space (port:6379).
+        # The missing key may be in the file after all. It may be misspelled, follow an invisible character,
+        # or lack the space after its colon (port:6379).
         before_separator = re.split("[:=]", to_ascii(key))[0]
         bare_key = before_separator.strip(" '\"")
         intended = _intended_key(key, _section_of(path))
@@ -187,7 +191,7 @@ def _report_unknown_key(violation: Violation, problems: Problems, rewritten: str
     in_section = "" if section == _TOP_LEVEL else f" in {section!r}"
     valid_keys = join_words(list(SECTIONS[section].keys))
     valid_keys_clause = f"valid keys{in_section} are {valid_keys}"
-    # Under auth, a key may be a password, as in {hunter2}.
+    # Hide a key that may be a password. Any key under auth may be one, as in {hunter2}.
     hide = may_have_password(word) or "auth" in violation.path[:-1]
     message = "unknown key" if hide else f"unknown key {excerpt(word)}"
     inner_sections = [name for name in SECTIONS if name != _TOP_LEVEL]
@@ -208,7 +212,10 @@ def _report_unknown_key(violation: Violation, problems: Problems, rewritten: str
 def _guess_unknown_key(
     violation: Violation, word: str, section: str, rewritten: str | None
 ) -> tuple[str | None, str | None]:
-    """Return the key that was probably meant by `word`, and a hint. A later guess replaces an earlier one."""
+    """Return the key that was probably meant by `word`, and a hint.
+
+    If several of the checks below apply, a later check overrides an earlier one.
+    """
     intended = _intended_key(word, section)
     hint = rewritten
     value_span = violation.span.items[word]
@@ -233,12 +240,13 @@ def _guess_unknown_key(
 def _report_wrong_value(violation: Violation, problems: Problems, rewritten: str | None) -> None:
     code, message, hint = _explain_value(violation)
     option_message = violation.option_reason
-    if violation.path in _LOGIN_OPTIONS:
-        _, option_message, _ = _explain_value(violation, name=_LOGIN_OPTIONS[violation.path])
+    if violation.path in _LOGIN_OPTION_BY_PATH:
+        _, option_message, _ = _explain_value(violation, name=_LOGIN_OPTION_BY_PATH[violation.path])
     secret = _may_be_password(violation)
     if secret and violation.path[-1] in ("password_env", "password_file"):
-        secret = False  # these only say where the password is, so their typos may be shown
-    # Any printable character is valid in free text, so do not report lookalikes as typos.
+        secret = False  # these keys only say where the password is, so typos in their values may be shown
+    # Do not report lookalikes as typos in free text, where any printable character is valid. Passing `secret`
+    # below turns off the search for lookalikes.
     text = violation.span.text or ""
     is_free_text = violation.spec in (keys.TEXT, keys.SETTING) and text.isprintable()
     problems.add(
@@ -252,7 +260,10 @@ def _report_wrong_value(violation: Violation, problems: Problems, rewritten: str
 
 
 def _key_name(path: KeyPath) -> str:
-    """Return how a message names the key at `path`. Setting names are free text, so it is quoted safely."""
+    """Return the words that a message uses for the key at `path`.
+
+    The key is quoted safely, because it may be the name of a setting, which is free text.
+    """
     last_step = path[-1]
     if isinstance(last_step, int):  # an index in a list
         name = f"an entry of '{path[-2]}'"
@@ -262,7 +273,10 @@ def _key_name(path: KeyPath) -> str:
 
 
 def _explain_value(violation: Violation, name: str = "") -> tuple[str, str, str | None]:
-    """Return the code, the message and the hint for a value in the file. `name` replaces its key's name."""
+    """Return the problem code, the message and the hint for a wrong value.
+
+    If `name` is given, the message uses it instead of the key's name.
+    """
     path = violation.path
     span = violation.span
     value = violation.value
@@ -283,7 +297,7 @@ def _explain_value(violation: Violation, name: str = "") -> tuple[str, str, str 
         noun = "nodes" if spec is keys.NODES else "members under 'retire'"
         message = f"{name} has {len(value):,} entries, but a topology can have at most {MAX_NODES:,} {noun}"
         return "topology-too-many-nodes", message, None
-    # The reason for invalid slots quotes them in full.
+    # For invalid slots, `reason` quotes the whole value. So do not show it if the value may have a password.
     reason_may_leak = "slots" in path and may_have_password(span.text or "")
     if reason and not reason_may_leak:
         is_address = spec in (keys.HOST, keys.ANNOUNCED_HOST, keys.SERVER_NAME, keys.NODE, keys.MEMBER)
@@ -299,9 +313,9 @@ def _explain_value(violation: Violation, name: str = "") -> tuple[str, str, str 
 
 
 def _explain_empty(violation: Violation, name: str) -> tuple[str, str]:
-    """Return the message and the hint for a key or an entry without a value."""
+    """Return the message and the hint for an empty value, whether under a key or in a list."""
     if violation.spec is keys.SETTING:
-        # Do not show the name, because it may be a password, as in {requirepass, secret}.
+        # Do not show the setting's name, because it may be a password, as in {requirepass, secret}.
         return "this setting has no value", _NAME_VALUE_HINT
     section = SECTIONS.get(_section_of(violation.path))
     hint = "give it a value, or remove it"
@@ -324,7 +338,7 @@ def _may_be_password(violation: Violation) -> bool:
         return False
     spec = violation.spec
     if spec is keys.SETTING or spec is keys.REPEATED_SETTING:
-        # The setting's name is the last step, or the one before it if the value is in a list.
+        # The path ends with the setting's name. If the value is in a list, an index follows that name.
         return any(may_be_secret(str(step)) for step in violation.path[-2:])
     return spec is keys.SETTINGS
 
@@ -374,7 +388,8 @@ def _value_hint(violation: Violation) -> str | None:
 def _hint_to_quote(violation: Violation, text: str) -> str | None:
     """Return a hint for unquoted text that was read as a number or a boolean."""
     spec = violation.spec
-    is_id = spec is keys.MEMBER and len(text) == 40  # an ID with no letter other than e looks like a number
+    # A node ID has 40 hex digits. It looks like a number if it has no letter other than e.
+    is_id = spec is keys.MEMBER and len(text) == 40
     is_text = is_id or spec is keys.SETTING or spec.schema.get("type") == "string"
     quotes_would_help = is_text and is_valid(spec, text)
     if not quotes_would_help:

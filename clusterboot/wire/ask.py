@@ -19,17 +19,18 @@ CLUSTER_NODES: Command = ("CLUSTER", "NODES")
 FIRST_QUERIES: tuple[Command, ...] = (("INFO",), CLUSTER_INFO)  # a run sends these to each node first
 CLUSTER_LINKS: Command = ("CLUSTER", "LINKS")  # since Redis 7.0
 INFO_REPLICATION: Command = ("INFO", "replication")
-COMMAND_STATS: Command = ("INFO", "commandstats")  # lists subcommands since Redis 7.0
+COMMAND_STATS: Command = ("INFO", "commandstats")  # since Redis 7.0, the reply also lists subcommands
 INFO_PERSISTENCE: Command = ("INFO", "persistence")  # shows that Valkey is loading its data
-# These two provide the most important INFO fields when INFO is renamed or forbidden.
+# ROLE and DBSIZE provide the most important INFO fields when INFO is renamed or forbidden.
 ROLE: Command = ("ROLE",)
 DBSIZE: Command = ("DBSIZE",)
-# A node that rejects all writes because it cannot save its data also rejects PING (processCommand).
+# When a node cannot save its data and therefore rejects all writes, it also rejects PING (see processCommand
+# in the server's source).
 PING: Command = ("PING",)
 
-# Seconds between two looks.
+# Seconds between two polls.
 POLL_SECONDS = 0.05
-# Seconds between two looks while clients are blocked.
+# Seconds between two polls while clients are blocked.
 FAST_POLL_SECONDS = 0.005
 # Seconds to wait for a node's reply.
 ANSWER_SECONDS = 5.0
@@ -40,8 +41,9 @@ T = TypeVar("T")
 class Pacing(NamedTuple):
     """Splits a pipeline into packets, so that the node serves other clients in between.
 
-    Each packet has `commands` commands. At most `depth` packets are in flight, at least `interval` seconds
-    apart. An error reply stops the sending, and unsent commands get no reply.
+    `commands` is the number of commands per packet. At most `depth` packets are in flight. Packets are sent
+    at least `interval` seconds apart. After an error reply, no more packets are sent, so their commands get
+    no reply.
     """
 
     commands: int
@@ -52,7 +54,7 @@ class Pacing(NamedTuple):
 class Asker(Protocol):
     """The part of `client.Fleet` that is needed to query and change nodes.
 
-    `peer_cache` lets equal CLUSTER NODES lines share one object (`parsing.parse_nodes`).
+    `parsing.parse_nodes` uses `peer_cache` so that equal lines of CLUSTER NODES share one parsed object.
     """
 
     peer_cache: dict[tuple[str, ...], Any]
@@ -88,14 +90,16 @@ class Asker(Protocol):
 async def ask_atomically(fleet: Asker, name: str, *commands: Command) -> list[Reply]:
     """Send commands to a node in one transaction, so that no other client's command runs in between.
 
-    If the user cannot run MULTI or the node has no memory to queue them, they run without a transaction.
+    The commands run without a transaction in two cases: the user may not run MULTI, or the node has no memory
+    to queue the commands.
     """
     # In a transaction, `replies` only say QUEUED, and the reply to EXEC lists the results.
     _, *replies, results = await fleet.ask(name, ("MULTI",), *commands, ("EXEC",))
     is_out_of_memory = any(isinstance(reply, Rejected) and reply.startswith("OOM") for reply in replies)
     if is_out_of_memory:
         return await fleet.ask(name, *commands)
-    if not isinstance(results, list):  # no transaction has run
+    if not isinstance(results, list):
+        # No transaction has run. If the node rejected MULTI, `replies` has the real results.
         return replies
     return [with_command(command, reply) for command, reply in zip(commands, results, strict=False)]
 
@@ -106,7 +110,10 @@ def now() -> float:
 
 
 async def round_trip_seconds(fleet: Asker, name: str) -> float:
-    """Return how far away a node is. The best of three tries leaves out the delays of a busy machine."""
+    """Return the round-trip time of a PING to a node.
+
+    This takes the fastest of three tries, to leave out the delays that a busy machine adds.
+    """
     best = inf
     for _ in range(3):
         start = now()
@@ -172,7 +179,8 @@ async def poll_while(
 ) -> T:
     """Call `why_wait` repeatedly while it returns a reason (any true value), and return its last result.
 
-    Gives up after `seconds`. If a call is slow because the nodes are busy, the pause after it is longer.
+    Gives up after `seconds`. The pause between two calls is normally `pause` seconds. A slow call suggests
+    that the nodes are busy, so the next pause lasts as long as that call did, up to ten times `pause`.
     """
     end = now() + seconds
     while True:
@@ -188,7 +196,8 @@ async def poll_while(
 async def finish_tasks(tasks: Iterable[asyncio.Task[None]], seconds: float) -> asyncio.CancelledError | None:
     """Wait for all tasks to finish, even if this coroutine is canceled. Cancel the tasks after `seconds`.
 
-    Returns the last cancellation received while waiting, which the caller must raise.
+    If this coroutine was canceled while it waited, it returns the last CancelledError. The caller must raise
+    that error.
     """
     end = now() + seconds
     last_cancellation = None

@@ -33,15 +33,16 @@ from clusterboot.wire.tls import tls_context
 from clusterboot.wire.traffic import OnExchange, Recorder
 
 CONNECT_SECONDS = 3.0
+# A server closes a connection as idle only after at least this many seconds (see `_drop_if_closed`).
 _MIN_IDLE_SECONDS = 1.0
 _PROBE_SECONDS = 0.3
 # A node gets this long to answer even if the deadline has passed.
 _MIN_TIMEOUT_SECONDS = 0.05
-# Maximum seconds to wait for replies to commands sent in advance (`prefetch`). Nearby nodes answer in time.
+# `prefetch` waits at most this many seconds for its replies. That is long enough for nearby nodes.
 _PREFETCH_SECONDS = 0.05
 # The number of connections that `ask_parallel` uses.
 _POOL_SIZE = 16
-# How many open files to allow per node for raw connections and for the files that they write to.
+# Allow this many extra open files per node. They cover raw connections and the files that store their data.
 _RAW_FILES_PER_NODE = 6
 
 
@@ -53,10 +54,10 @@ class _Link:
         self.lock = asyncio.Lock()
         self.connection: Connection | None = None
         self.ip = ""  # empty until the first attempt to connect
-        self.password = ""  # empty if the node has none
+        self.password = ""  # empty if the node has no password
         self.answered = False  # whether the node has ever replied
-        self.asked_at = 0.0  # loop time
-        self.parallel_lock = asyncio.Lock()  # locked while the node's pool of sibling links is in use
+        self.asked_at = 0.0  # the loop time of the last request
+        self.parallel_lock = asyncio.Lock()  # held while `ask_parallel` uses the node's extra links
 
     @property
     def connected(self) -> bool:
@@ -88,10 +89,11 @@ class Fleet:
     ) -> None:
         """Take the topology and a function that returns a node's username and password.
 
-        A node must give its first reply by `deadline` (loop time), so that even a run shorter than
+        A node must give its first reply by `deadline` (loop time). That way, even a run shorter than
         CONNECT_SECONDS can name the nodes that did not answer. `on_exchange` is called with each command and
-        its reply. Raises UsageError if a `tls` file cannot be used, NodeFailed if the open file limit is too
-        low.
+        its reply.
+
+        Raises UsageError if a `tls` file cannot be used. Raises NodeFailed if the open file limit is too low.
         """
         raise_nofile_limit(len(topology.all_nodes))
         self.tls = topology.tls
@@ -106,7 +108,7 @@ class Fleet:
         self.peer_cache: dict[tuple[str, ...], Any] = {}
 
     def add(self, node: Node) -> None:
-        """Add a node that is not in the topology. `credential` is also called for it.
+        """Add a node that is not in the topology. The fleet's `credential` function also supplies its login.
 
         Does nothing if the name is already known. Raises NodeFailed if the open file limit is too low.
         """
@@ -153,7 +155,11 @@ class Fleet:
         return [connection.descriptor for connection in connections if not connection.closed]
 
     def ip(self, name: str) -> str:
-        """Return the numeric address at which the node answered, or "" if it has not answered yet."""
+        """Return the numeric address at which the node answered.
+
+        If the last attempt to connect failed, this is the address that was tried last. Before the first
+        attempt, it is "".
+        """
         return self._links[name].ip
 
     def certificates(self, name: str) -> list[Certificate]:
@@ -164,7 +170,8 @@ class Fleet:
     async def prefetch(self, *commands: Command) -> None:
         """Send `commands` to all nodes in advance. The first `ask` for the same commands gets the replies.
 
-        This lets the nodes prepare their replies while this process imports the modules that handle them.
+        The nodes can then prepare their replies while this process imports the modules that will use those
+        replies.
         """
         for name, link in self._links.items():
             task = asyncio.ensure_future(self._ask(link, commands, ANSWER_SECONDS, pacing=None))
@@ -177,8 +184,8 @@ class Fleet:
     ) -> list[Reply]:
         """Send `commands` to a node in one pipeline and return one reply per command.
 
-        `timeout` is in seconds and applies to each reply, because reading thousands of replies on a busy
-        machine takes longer.
+        `timeout` is in seconds and applies to each reply, not to the whole pipeline. On a busy machine,
+        reading thousands of replies can take longer than `timeout`.
 
         Connects first if necessary, which may add up to CONNECT_SECONDS. A `Login` in a command becomes AUTH
         with the named node's credentials. Error replies are `Rejected` values. Raises NodeFailed if the node
@@ -188,7 +195,8 @@ class Fleet:
         if prefetched is not None:
             was_done = prefetched.done()
             await asyncio.wait([prefetched], timeout=_PREFETCH_SECONDS)
-            # If it failed just now, it may have timed out while modules were being imported, so ask again.
+            # Ask again if the prefetch failed during this wait. It may have timed out only because this
+            # process was busy importing modules.
             failed_just_now = not was_done and prefetched.done() and prefetched.exception() is not None
             if not failed_just_now:
                 return await prefetched
@@ -201,7 +209,7 @@ class Fleet:
 
         Valkey replies to some commands only after its replicas have acknowledged them. Commands that reach a
         replica together are acknowledged immediately. A command that arrives later waits 40 ms, until TCP has
-        acknowledged the replica's previous reply. So all connections are written to in one go.
+        acknowledged the replica's previous reply. So this method writes to all connections in one go.
         """
         if name not in self._pools:
             pool_count = len(self._pools) + 1
@@ -213,7 +221,7 @@ class Fleet:
         parts = [commands[start::_POOL_SIZE] for start in range(link_count)]
         async with self._links[name].parallel_lock:
             all_connected = await self._connect_all(links, timeout)
-            if not all_connected:  # no extra connections available
+            if not all_connected:  # fall back to the node's main connection
                 return await self.ask(name, *commands, timeout=timeout)
             pairs = list(zip(links, parts, strict=True))
             # Encode everything first, so that nothing delays the writes.
@@ -230,7 +238,8 @@ class Fleet:
             if isinstance(result, BaseException):
                 raise result
             replies_by_link.append(result)
-        # Collect the replies in the order in which the commands were dealt out.
+        # Put the replies in the order of `commands`. The remainder of the division selects the link, and the
+        # quotient selects the reply on that link.
         return [replies_by_link[index % _POOL_SIZE][index // _POOL_SIZE] for index in range(len(commands))]
 
     async def _connect_all(self, links: list[_Link], timeout: float) -> bool:
@@ -248,7 +257,7 @@ class Fleet:
         *,
         sent: bool = False,
     ) -> list[Reply]:
-        """Run commands over one link. With `sent`, the caller has already written them to its connection."""
+        """Run commands over one link. `sent` means that the caller has already written the commands."""
         name = link.node.name
         recorder = None
         if self._on_exchange is not None:
@@ -260,12 +269,13 @@ class Fleet:
             if connection is None:
                 connection = await self._connect(link, recorder)
             timeout = self._cap_timeout(timeout, link)
-            # Record the time before the exchange, because the server may close the connection as idle
-            # (its `timeout` setting) while thousands of replies are still being read.
+            # Record the time before the exchange, not after it. While this process is still reading thousands
+            # of replies, the server may already close the connection as idle (see its `timeout` setting).
             link.asked_at = now()
             secrets = {link.password}
             words = chain.from_iterable(commands)
-            has_login = Login in map(type, words)  # no Python code per word, since there may be millions
+            # There may be millions of words, so this test runs no Python code per word.
+            has_login = Login in map(type, words)
             if has_login:  # the passwords that are filled in are also added to `secrets`
                 commands = tuple(self._fill_in_login(command, secrets) for command in commands)
             try:
@@ -320,7 +330,8 @@ class Fleet:
     async def _connect(self, link: _Link, recorder: Recorder | None) -> Connection:
         """Try each address of the node's host in turn, within a total of CONNECT_SECONDS.
 
-        The address that answered last is tried first, since the name may now resolve to several servers.
+        If the node has answered before, the address that was used last comes first. The other addresses of
+        the hostname may belong to other servers.
         """
         node = link.node
         username, password = self._credential(node)
@@ -335,7 +346,7 @@ class Fleet:
             last_used = [ip for ip in addresses if ip == link.ip]
             others = [ip for ip in addresses if ip != link.ip]
             addresses = last_used + others
-        problems: dict[str, Problem] = {}
+        problem_by_ip: dict[str, Problem] = {}
         for index, ip in enumerate(addresses):
             link.ip = ip
             start = now()
@@ -353,13 +364,14 @@ class Fleet:
                     recorder.on_reply(ip)
                 return connection
             except NodeFailed as error:
-                problems[ip] = error.problems[0]
+                problem_by_ip[ip] = error.problems[0]
             elapsed = now() - start
-            seconds_left -= min(elapsed, attempt_seconds)  # capped, in case this process was suspended
-        raise NodeFailed(failures.all_addresses_problem(node, problems))
+            # Subtract no more than the attempt's limit, because this process may have been suspended.
+            seconds_left -= min(elapsed, attempt_seconds)
+        raise NodeFailed(failures.all_addresses_problem(node, problem_by_ip))
 
     def _connect_log_words(self, node: Node, username: str | None, password: str | None) -> list[str]:
-        """Return how the log describes a new connection. The password is hidden."""
+        """Return the words that describe a new connection in the log. The password is hidden."""
         words = [node.address]
         if self.tls:
             words.append("TLS")
@@ -385,7 +397,10 @@ class Fleet:
     async def _open(
         self, connection: Connection, link: _Link, attempt_seconds: float, total_seconds: float
     ) -> None:
-        """Connect within `attempt_seconds`. A failure reports `total_seconds`, the time for all addresses."""
+        """Connect to one address within `attempt_seconds`.
+
+        The message for a timeout shows `total_seconds`, which is the limit for all addresses together.
+        """
         node = link.node
         try:
             async with timeout_without_pauses(attempt_seconds, latest=self._deadline_of(link)):
@@ -432,7 +447,8 @@ class Fleet:
         was_accepted = link.connection is not None and link.connection.accepted
         closed_before_first_reply = was_accepted and not link.answered
         if self.tls and closed_before_first_reply:
-            # A TLS 1.3 server checks the client's certificate after the client has completed the handshake.
+            # Blame the client certificate. A TLS 1.3 server checks that certificate only after the client has
+            # completed the handshake, so a rejection can look like a closed connection.
             return failures.client_cert_problem(link.node, self.tls.cert, reason="it closed the connection")
         return failures.hung_up_problem(link.node, link.ip, answered=link.answered)
 
@@ -448,7 +464,10 @@ class Fleet:
 
 
 def _mark_error_as_seen(task: asyncio.Task[list[Reply]]) -> None:
-    """Keep asyncio from logging the error of a prefetch that nobody awaits. `ask` handles errors."""
+    """Keep asyncio from logging the error of a prefetch that nobody awaits.
+
+    If `ask` does await the prefetch, it handles the error.
+    """
     if not task.cancelled():
         task.exception()
 
@@ -456,9 +475,10 @@ def _mark_error_as_seen(task: asyncio.Task[list[Reply]]) -> None:
 async def _drop_if_closed(link: _Link) -> None:
     """Drop a connection that the server closed for being idle, so that the caller reconnects.
 
-    Servers close idle connections after their `timeout` setting, which is at least 1 s. If the connection
-    closed sooner, or if nothing is listening, it is not dropped. The next command then fails, and `_explain`
-    reports that the node went down.
+    A server closes a connection that has been idle for the time in its `timeout` setting, which is at least
+    1 s. So a closed connection is kept if the last request was more recent than that. It is also kept if the
+    port accepts no new connection. In both cases the next command fails, and `_explain` reports that the node
+    went down.
     """
     if now() - link.asked_at < _MIN_IDLE_SECONDS:
         return

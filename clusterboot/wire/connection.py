@@ -37,9 +37,10 @@ from clusterboot.wire.resp import KEEP_BYTES, ReplyReader, ReplyTooLong, encode
 from clusterboot.wire.tls import peer_certificates
 from clusterboot.wire.traffic import Recorder
 
-# These commands return key names, values, functions, clients or moves. No server can be asked for a limited
-# number of bytes of them: a single name or element may have 512 MB, MEMORY USAGE only samples a value, and a
-# compact value is scanned in one go. So a request with one of them gets higher limits (see `resp`).
+# A request that contains one of these commands gets higher limits for its replies (see `resp`). The commands
+# return key names, values, functions, clients or slot migrations. No server lets a client cap the size of
+# such a reply in bytes. A single key name or element may have 512 MB. MEMORY USAGE cannot predict the size,
+# because it only samples a value. A scan returns a compactly encoded value in one go.
 _USER_DATA_COMMANDS = {
     "CLUSTER GETKEYSINSLOT",
     "SCAN",
@@ -71,7 +72,7 @@ class Connection(AbstractConnection):
             username = None
         # The base class keeps the credentials, and its `connect` logs in with them.
         super().__init__(
-            # Without a username, the old form of AUTH is sent, which servers before Redis 6 also understand.
+            # Without a username, redis-py sends the old form of AUTH, which also works before Redis 6.
             username=username,
             password=password,
             protocol=2,
@@ -79,21 +80,21 @@ class Connection(AbstractConnection):
             socket_connect_timeout=None,
             encoding_errors=KEEP_BYTES,
         )
-        # Skip CLIENT SETINFO, which a node might reject. redis-py 7 uses driver_info, and earlier versions
-        # use lib_name and lib_version.
+        # Clear these attributes so that redis-py skips CLIENT SETINFO, which a node might reject. redis-py 7
+        # reads driver_info, and earlier versions read lib_name and lib_version.
         self.driver_info = self.lib_name = self.lib_version = None
         self.user = username or "default"
         self._ip = ip
         self._port = port
         self._tls = tls
-        self.handshake_begun = False
-        self.accepted = False
+        self.handshake_begun = False  # whether TCP has connected and the TLS handshake has started
+        self.accepted = False  # whether the stream has opened, including any TLS handshake
 
     async def _connect(self) -> None:
         if is_unix_socket(self._ip):
             self.streams = await asyncio.open_unix_connection(self._ip)
         elif self._tls:
-            # Connect first and start TLS afterward, so that the caller knows which of the two timed out.
+            # Connect first and start TLS afterward, so that the caller knows which step timed out.
             tcp = await _connected_socket(self._ip, self._port)
             self.handshake_begun = True
             self.streams = await asyncio.open_connection(sock=tcp, ssl_handshake_timeout=inf, **self._tls)
@@ -136,7 +137,7 @@ class Connection(AbstractConnection):
     async def receive(self, limit: int = 1, line_filter: str = "") -> list[Reply]:
         """Wait for the next reply, and return it with any others that have arrived, up to `limit` in total.
 
-        See `ReplyReader.read` for the errors, and for `line_filter`, which applies to the first reply.
+        `line_filter` applies only to the first reply. `ReplyReader.read` describes the filter and the errors.
         """
         first = await self._replies.read(line_filter)
         return [first, *self._replies.read_buffered(limit - 1)]
@@ -172,7 +173,7 @@ class Connection(AbstractConnection):
             self._reader = None
 
     async def disconnect(self, *_: Any, **__: Any) -> None:
-        """Same as `abort`. redis-py calls this after errors, and its own implementation would wait."""
+        """Call `abort`. redis-py calls this method after errors, and the inherited version would wait."""
         self.abort()
 
 
@@ -200,8 +201,9 @@ async def exchange(
     *,
     sent: bool = False,
 ) -> list[Reply]:
-    """Send commands to `node` and return the replies. `on_progress` is called whenever the node advances.
+    """Send commands to `node` and return the replies.
 
+    `on_progress` is called whenever replies arrive, and during long transfers (see `Connection.send`).
     `secrets` are hidden in error replies. `recorder` receives every command and reply. `sent` means that the
     commands have already been sent.
     """
@@ -211,7 +213,8 @@ async def exchange(
     packet_starts = range(0, len(commands), packet_size)
     packets = deque(commands[start : start + packet_size] for start in packet_starts)
     user_data = _returns_user_data(commands)
-    # With more unanswered commands than this, another packet would exceed the depth.
+    # Send the next packet only when at most this many commands are unanswered. Otherwise more than
+    # `pacing.depth` packets would be in flight.
     max_unanswered = packet_size * (pacing.depth - 1)
     replies: list[Reply] = []
     sent_count = 0
@@ -230,7 +233,7 @@ async def exchange(
                 await connection.send(packet, on_progress, user_data=user_data)
             sent_count += len(packet)
             continue
-        command = commands[len(replies)]  # the oldest one without a reply
+        command = commands[len(replies)]  # the oldest command without a reply
         line_filter = command.line_filter if isinstance(command, FilteredCommand) else ""
         try:
             received = await connection.receive(unanswered_count, line_filter)
@@ -241,7 +244,7 @@ async def exchange(
         if isinstance(received[0], Rejected):  # `receive` returns an error only as the first reply
             text = hide_secrets(secrets, received[0])
             received[0] = Rejected(text, user=connection.user, command=command_name(command))
-            packets.clear()  # an error stops the sending
+            packets.clear()  # send no more packets after an error
         replies += received
         if recorder is not None:
             recorder.on_replies(received)
@@ -251,8 +254,9 @@ async def exchange(
 
 def _returns_user_data(commands: Sequence[Command]) -> bool:
     """Return whether any of the commands is in `_USER_DATA_COMMANDS`."""
-    # A name has at most two words, so thousands of commands that start alike need only one lookup.
-    # Leave out filtered commands: such a reply has no size limit, so it must not extend its timeout.
+    # A command's name has at most two words, so commands with the same first two words need only one lookup.
+    # Leave out filtered commands. Each MiB of user data extends the timeout, and a filtered reply has no size
+    # limit, so it could extend the timeout forever.
     distinct_starts = {command[:2] for command in commands if type(command) is not FilteredCommand}
     for start in distinct_starts:  # noqa: SIM110 - a generator would add a call for each key
         if command_name(start) in _USER_DATA_COMMANDS:
@@ -265,7 +269,8 @@ def _explain_missing_reply(
 ) -> Problem | None:
     """Return why `command` got no reply, if the node or the reply reader gave a reason."""
     if replies and isinstance(replies[0], Rejected):
-        # The server gave the reason and hung up: too many clients, or protected mode.
+        # The server sent an error and then hung up. It does that when it has too many clients, and in
+        # protected mode.
         return explain_reply(replies[0], node)
     if isinstance(error, ReplyTooLong):
         return too_long_problem(node, command_name(command), str(error))

@@ -1,7 +1,7 @@
 """Turns failed connections into problems with a cause and a next step (exit status 5).
 
-OpenSSL reports what is wrong with a server certificate (X509_V_ERR_*, x509_vfy.h). The server's alert reports
-what is wrong with the client certificate (RFC 8446, section 6).
+If the server's certificate is at fault, OpenSSL gives the reason as a code (X509_V_ERR_* in x509_vfy.h). If
+the client certificate is at fault, the server gives the reason in a TLS alert (RFC 8446, section 6).
 """
 
 from __future__ import annotations
@@ -29,16 +29,17 @@ _NO_CONNECTION_TEXTS = {
     Cause.TIMED_OUT: "no answer",
     Cause.NO_ROUTE: "no route",
 }
-# Pass this as `ip` for a message that shows the node's address from the topology, but no IP that was tried.
+# Pass this as `ip` to `_problem`. The message then shows the node's address from the topology, without
+# adding the IP address that was tried.
 _ADDRESS_WITHOUT_IP = ""
-# X509_V_ERR_*
+# OpenSSL's codes for a certificate that fails verification (X509_V_ERR_*).
 _NOT_YET_VALID = 9
 _EXPIRED = 10
 _UNKNOWN_CA = (18, 19, 20, 21)
 _WRONG_NAME = (62, 64)
 
 # Why a server rejects the client certificate, by TLS alert.
-_ALERTS = {
+_REASON_BY_ALERT = {
     "TLSV1_ALERT_UNKNOWN_CA": "unknown CA",
     "SSLV3_ALERT_BAD_CERTIFICATE": "bad certificate",
     "SSLV3_ALERT_UNSUPPORTED_CERTIFICATE": "it is not valid for clients (extendedKeyUsage)",
@@ -50,7 +51,10 @@ _ALERTS = {
 
 
 def explain_failure(error: BaseException, node: Node, ip: str, tls: Tls | None) -> Problem:
-    """Explain an exception from redis-py, the network or the reply reader. `ip` was tried, or is empty."""
+    """Explain an exception from redis-py, the network or the reply reader.
+
+    `ip` is the address that was tried. It is empty if no address has been tried yet.
+    """
     chain = _exception_chain(error)
     for exception in chain:
         if isinstance(exception, ssl.SSLError):
@@ -112,8 +116,8 @@ def _handshake_problem(error: ssl.SSLError, node: Node, tls: Tls | None) -> Prob
     failed_without_cert = cert is None and reason.endswith("ALERT_HANDSHAKE_FAILURE")
     if failed_without_cert or reason == "TLSV13_ALERT_CERTIFICATE_REQUIRED":
         return client_cert_problem(node, cert=None)
-    if cert is not None and reason in _ALERTS:
-        return client_cert_problem(node, cert, _ALERTS[reason])
+    if cert is not None and reason in _REASON_BY_ALERT:
+        return client_cert_problem(node, cert, _REASON_BY_ALERT[reason])
     hint = "compare 'tls' in the topology with the server's tls- settings, and check the server's log"
     text = f"and clusterboot cannot negotiate TLS: {ssl_reason(error) or error}."
     return _problem("tls-failed", text, node, hint)
@@ -172,7 +176,7 @@ def _server_cert_problem(error: ssl.SSLCertVerificationError, node: Node, tls: T
 
 
 def _exception_chain(error: BaseException) -> list[BaseException]:
-    """Return `error` and its causes, since redis-py wraps network exceptions."""
+    """Return `error` and its causes. The causes matter because redis-py wraps network exceptions."""
     chain: list[BaseException] = []
     exception: BaseException | None = error
     while exception is not None and exception not in chain:
@@ -184,9 +188,10 @@ def _exception_chain(error: BaseException) -> list[BaseException]:
 
 
 def hung_up_problem(node: Node, ip: str, *, answered: bool) -> Problem:
-    """Return the problem for a node that closed the connection. `answered` is whether it ever answered."""
-    # Redis 6.2, Redis 7.0 and Valkey 9.1 close a client's connection to the bus port without a reply. They do
-    # the same on a TLS port if the client does not use TLS, so the two cases cannot be told apart.
+    """Return the problem for a node that closed the connection. `answered` says if the node ever replied."""
+    # If the node never answered, the hint names two causes that cannot be told apart. Redis 6.2, Redis 7.0
+    # and Valkey 9.1 close the connection without a reply when a client connects to the bus port. They do the
+    # same when a client connects to a TLS port without TLS.
     hint = "check its log"
     if not answered:
         hint = "if the server requires TLS and the topology lacks it, add 'tls: {ca: ca.pem}' with your CA's "
@@ -235,7 +240,7 @@ def tls_timeout_problem(node: Node, ip: str) -> Problem:
 def all_addresses_problem(node: Node, problems: Mapping[str, Problem]) -> Problem:
     """Return one problem for a host that failed at all of its addresses.
 
-    If any address answered, return the problem for that address. Otherwise summarize all of them.
+    If any address answered, return the problem for that address. Otherwise summarize all addresses.
     """
     has_one_address = len(problems) == 1
     for problem in problems.values():
@@ -249,9 +254,11 @@ def all_addresses_problem(node: Node, problems: Mapping[str, Problem]) -> Proble
 
 
 def login_problem(reply: Rejected, node: Node, password: str) -> Problem:
-    """Explain a rejected login: where the password came from and, if the credentials look malformed, how.
+    """Explain a rejected login.
 
-    Passwords are inspected only after the server rejects them, since odd characters may be legitimate.
+    The problem says where the password came from. If the username or the password looks malformed, the
+    problem also says what looks wrong. That check runs only after the server has rejected the login, because
+    odd characters may be legitimate.
     """
     problem = explain_reply(reply, node.name)
     if not reply.wrong_login:
@@ -283,8 +290,9 @@ def login_problem(reply: Rejected, node: Node, password: str) -> Problem:
 
 
 def _flaws_in(credential: str) -> list[str]:
-    """Return what looks like a slip in a username or a password."""
-    # Peel off one layer at a time. A layer that was there is a flaw.
+    """Describe the likely mistakes in a username or a password."""
+    # Strip a byte-order mark, then trailing line breaks, then spaces. A step that removes something has found
+    # a flaw.
     text = credential.removeprefix("\ufeff")
     line = text.rstrip("\r\n")
     word = line.strip()
@@ -292,7 +300,8 @@ def _flaws_in(credential: str) -> list[str]:
     is_variable = re.fullmatch(r"\$\{?\w+\}?|\{\{.*\}\}", word) is not None  # $NAME, ${NAME} or {{ name }}
     flaws = {
         "a leading byte-order mark": text != credential,
-        "an extra trailing line break": line != text,  # a file's final line break is already stripped
+        # This says "extra" because the final line break of a password file has already been stripped.
+        "an extra trailing line break": line != text,
         "several lines": "\n" in line,
         "a leading space": line != line.lstrip(),
         "a trailing space": line != line.rstrip(),
@@ -322,7 +331,7 @@ def _format_address(node: Node, ip: str) -> str:
 def _problem(code: str, text: str, node: Node, hint: str, ip: str | None = None) -> Problem:
     """Return a problem whose message starts with the node's name and, if `ip` is given, the address tried.
 
-    With an empty `ip`, that is only the address in the topology.
+    If `ip` is empty, the message shows only the address from the topology.
     """
     subject = node.name
     if ip is not None:
