@@ -1,4 +1,4 @@
-"""Parses raw RESP2 with nested lists: replies, and the commands in a replication stream. Pure."""
+"""Parses raw RESP2 that may have nested lists, such as replies or a replication stream's commands. Pure."""
 
 from __future__ import annotations
 
@@ -15,19 +15,22 @@ _INTEGER = ord(":")
 _STATUS = ord("+")
 _ERROR = ord("-")
 _KINDS_WITH_LENGTH = (_STRING, _LIST)
-# The length of a value that has only one line. On a string or a list, it means nil.
+# This stands in for the length of a value that has only one line. A string or a list with this length is nil.
 _NO_BODY = -1
-# The reply to COMMAND has ten levels.
+# Lists may be nested this deep. That leaves room for the reply to COMMAND, which has ten levels.
 _MAX_DEPTH = 16
 _MAX_LINE_BYTES = 2**16
 
 
 class _Incomplete(Exception):
-    """The data ends too early. The argument is the least size that it needs."""
+    """The data ends too early. The exception's argument is the minimum size that the data must have."""
 
 
 def parse_values(data: bytes) -> tuple[list[Nested], list[int], int]:
-    """Return the complete values in `data`, where each ends, and at least how many bytes the next one lacks.
+    """Parse the complete values in `data`.
+
+    Returns the values, the offset at which each value ends, and the minimum number of bytes that the next
+    value still needs.
 
     Raises ValueError for invalid RESP2.
     """
@@ -46,7 +49,7 @@ def parse_values(data: bytes) -> tuple[list[Nested], list[int], int]:
 
 
 def _read_items(data: bytes, start: int, count: int, depth: int) -> tuple[list[Nested], int]:
-    """Return `count` values, and where they end."""
+    """Read `count` values from the offset `start`. Return the values, and the offset after the last one."""
     items: list[Nested] = []
     size = len(data)
     for _ in range(count):

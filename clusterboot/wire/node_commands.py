@@ -1,6 +1,7 @@
 """A table of the commands sent to nodes: what may be logged, and which ACL permissions they need. Pure.
 
-If a command has no row, only its name and sizes are logged, and the only ACL rule that it needs is +COMMAND.
+If a command has no row, the log shows only its name and the sizes of its arguments and reply. Such a command
+needs only its own ACL rule, such as +get for GET.
 """
 
 from __future__ import annotations
@@ -16,12 +17,15 @@ _TWO_KEYS = f"{_NO_KEY} {{nor-this-one}}"
 class Spec(NamedTuple):
     """The properties of one command.
 
-    `visibility` is what --verbose and --log may show: "all" if neither the command nor its reply contains
-    user data, "command" if only the reply does, and otherwise "size" (only the name and sizes).
+    `visibility` says what --verbose and --log may show:
 
-    `probe` holds arguments for testing the user's permission without changing anything, whatever the server's
-    state. The server checks the argument count and the permission first, and then rejects the arguments or
-    finds nothing to act on.
+    - "all" shows the command and its reply. Neither contains user data.
+    - "command" shows the command, but not its reply, which contains user data.
+    - "size" shows only the command's name, and the sizes of its arguments and reply.
+
+    `probe` holds arguments that test whether the user may run the command. With these arguments, the command
+    changes nothing, whatever the server's state. The server first checks the argument count and the
+    permission. Then it rejects the arguments or finds nothing to act on.
 
     `rules` holds the ACL rules that allow the command. It is empty if the command's own rule is enough.
     """
@@ -37,7 +41,7 @@ _READ_RULES = ("+@read",)
 _REPLAY_RULES = ("+@list", "+@set", "+@hash", "+@sortedset", "+@stream", "+@bitmap", "+@string")
 # Commands with the same properties share a row.
 _TABLE = {
-    "CONNECT": _PUBLIC,  # stands for opening a connection
+    "CONNECT": _PUBLIC,  # not a real command; the log uses this name for opening a connection
     "PING, INFO, ROLE, DBSIZE, SELECT, FLUSHALL, CLIENT GETNAME, CLIENT KILL": _PUBLIC,
     "SAVE, BGSAVE, BGREWRITEAOF": _PUBLIC,
     "ASKING, READONLY, MULTI, CLUSTER MYID, CLUSTER GETSLOTMIGRATIONS": Spec("all", probe=""),
@@ -58,11 +62,13 @@ _TABLE = {
     # How much of a CONFIG command is shown depends on the setting (see `traffic`).
     "CONFIG GET, CLIENT LIST, FUNCTION LIST, ACL CAT": Spec("command"),
     "CONFIG SET": Spec("command", probe="x x"),
-    # These are the rules that `lock` needs.
+    # This row lists all the rules that the module `lock` needs.
     "CLIENT SETNAME": Spec("all", probe="", rules=("+client|setname", "+client|getname", "+client|list")),
     "CLIENT UNPAUSE": _PUBLIC,
-    "CLIENT PAUSE": Spec(rules=("+client|pause", "+client|unpause")),  # UNPAUSE has no harmless probe
-    # Servers check key permissions only once the command is allowed, so "~*" is suggested along with it.
+    # UNPAUSE has no harmless probe, so its rule is listed with PAUSE.
+    "CLIENT PAUSE": Spec(rules=("+client|pause", "+client|unpause")),
+    # The rules include "~*", which allows all keys. A server checks key permissions only if the command is
+    # allowed, so a denied command does not reveal whether "~*" is missing too.
     "MIGRATE": Spec(probe="x x x x x", rules=("+migrate", "~*")),
     "RESTORE-ASKING": Spec(probe="x x x"),
     "RESTORE": Spec(probe=f"{_NO_KEY} x x", rules=("+restore", "~*")),
@@ -70,7 +76,7 @@ _TABLE = {
     "PSYNC": Spec(probe="only-a-permission-check 0 FAILOVER", rules=("+psync", "+replconf")),
     "COMMAND COUNT": Spec("all", probe="", rules=("+command",)),
     "PEXPIRE, PEXPIREAT": Spec(probe=f"{_NO_KEY} x"),
-    # These stand for all commands that `migrate` replays.
+    # The commands in the next two rows represent all commands that `clusterboot migrate` replays.
     "LSET, HINCRBY, ZADD, XDEL, SETBIT, SETRANGE": Spec(probe=f"{_NO_KEY} x x", rules=_REPLAY_RULES),
     "SREM": Spec(probe=f"{_NO_KEY} x", rules=_REPLAY_RULES),
     "DEL, UNLINK, WATCH": Spec(probe=_TWO_KEYS),
@@ -81,10 +87,10 @@ _TABLE = {
     "GETRANGE, LRANGE, ZRANGE": Spec(probe=f"{_NO_KEY} 0 0", rules=_READ_RULES),
 }
 # The same table with one entry per command.
-_SPECS: dict[str, Spec] = {}
+_SPEC_BY_NAME: dict[str, Spec] = {}
 for _names, _spec in _TABLE.items():
     for _name in _names.split(", "):
-        _SPECS[_name] = _spec
+        _SPEC_BY_NAME[_name] = _spec
 # Commands with subcommands.
 _CONTAINER_COMMANDS = ("CLUSTER", "CONFIG", "CLIENT", "ACL", "FUNCTION", "MEMORY", "COMMAND")
 # Read-only commands that users often run with `clusterboot call`.
@@ -140,8 +146,8 @@ def is_read_only(command: Sequence[str]) -> bool:
 
 
 def is_own_command(name: str) -> bool:
-    """Return whether the table lists a command as one that clusterboot sends."""
-    return name in _SPECS
+    """Return whether a command is in the table of commands that clusterboot sends."""
+    return name in _SPEC_BY_NAME
 
 
 def command_name(command: Sequence[str]) -> str:
@@ -154,12 +160,12 @@ def command_name(command: Sequence[str]) -> str:
 
 def log_visibility(name: str) -> Literal["all", "command", "size"]:
     """Return how much of a command may be shown."""
-    return _SPECS.get(name, _DEFAULT_SPEC).visibility
+    return _SPEC_BY_NAME.get(name, _DEFAULT_SPEC).visibility
 
 
 def acl_rules_for(name: str) -> tuple[str, ...]:
     """Return the ACL rules that allow a command."""
-    spec = _SPECS.get(name, _DEFAULT_SPEC)
+    spec = _SPEC_BY_NAME.get(name, _DEFAULT_SPEC)
     if spec.rules:
         return spec.rules
     own_rule = "+" + name.lower().replace(" ", "|")  # such as +cluster|meet
@@ -168,7 +174,7 @@ def acl_rules_for(name: str) -> tuple[str, ...]:
 
 def acl_probe(name: str) -> tuple[str, ...]:
     """Return a command, such as "CLUSTER MEET", with arguments that change nothing (see `Spec`)."""
-    spec = _SPECS.get(name, _DEFAULT_SPEC)
+    spec = _SPEC_BY_NAME.get(name, _DEFAULT_SPEC)
     return (*name.split(), *spec.probe.split())
 
 

@@ -6,7 +6,8 @@ import resource
 
 from clusterboot.errors import NodeFailed
 
-# Open files besides the connections: streams, event loop, records, probes of bus ports, name servers.
+# Allow this many open files besides the connections. They cover the standard streams, the event loop,
+# records, probes of bus ports, and queries to name servers.
 _OTHER_FILES = 100
 
 
@@ -19,7 +20,7 @@ def raise_nofile_limit(connections: int) -> None:
     try:
         resource.setrlimit(resource.RLIMIT_NOFILE, (needed, hard))
     except (ValueError, OSError) as error:
-        # A system may refuse even without a hard limit. Only the soft limit is known then.
+        # A system may refuse even if the hard limit is infinite. In that case, report the soft limit.
         limit = soft if hard == resource.RLIM_INFINITY else hard
         message = f"{connections} nodes need {needed} open files, but this process is limited to {limit}."
         hint = f"raise the limit first, with 'ulimit -n {needed}' or, for a service, LimitNOFILE="

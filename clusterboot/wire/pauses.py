@@ -17,7 +17,7 @@ _TICK_SECONDS = 0.5
 
 @contextmanager
 def call_after_pauses(callback: Callable[[float], None]) -> Iterator[None]:
-    """Call `callback` after each pause, with its length in seconds, before the overdue timers fire."""
+    """Call `callback` after each pause, before the overdue timers fire. It gets the seconds of the pause."""
     loop = asyncio.get_running_loop()
     timer: asyncio.TimerHandle
 
@@ -38,7 +38,7 @@ def call_after_pauses(callback: Callable[[float], None]) -> Iterator[None]:
 
 @asynccontextmanager
 async def timeout_without_pauses(seconds: float, latest: float = inf) -> AsyncIterator[asyncio.Timeout]:
-    """Like `asyncio.timeout`, but each pause extends the limit, up to `latest` (loop time)."""
+    """Like `asyncio.timeout`, but each pause extends the limit, though never beyond `latest` (loop time)."""
 
     def extend(paused_seconds: float) -> None:
         end = limit.when()  # `limit` is set below, before any timer can fire

@@ -15,12 +15,16 @@ from clusterboot.wire.replies import Command, Rejected, explain_reply, missing_r
 async def missing_permissions(
     fleet: Asker, commands: Iterable[tuple[str, Command]], extra_probes: Iterable[tuple[str, Command]] = ()
 ) -> list[Problem]:
-    """Return a problem for each node whose user may not run all its `commands`. They are not actually run.
+    """Return a problem for each node that would deny one of `commands`, or that does not support it.
 
-    `extra_probes` has additional commands that test permissions. These are harmless, so they are run as they
-    are, and it is not an error if a node does not support them. Raises NodeFailed.
+    `commands` has pairs of a node and a command. Each node gets a harmless probe instead of the real command.
+
+    `extra_probes` has more such pairs. Their commands are already harmless, so they are sent unchanged. A
+    node that denies an extra probe is reported, but a node that does not support it is not.
+
+    Raises NodeFailed if a node does not answer.
     """
-    # Every probe to send, by node, and whether the node must support that command.
+    # This holds every probe to send. `must_support[node][probe]` is whether the node must know that command.
     must_support: dict[str, dict[Command, bool]] = defaultdict(dict)
     for node, extra_probe in extra_probes:
         must_support[node][extra_probe] = False
@@ -31,8 +35,8 @@ async def missing_permissions(
     replies_per_node = await asyncio.gather(*requests)
     unsupported: list[Problem] = []
     refused_by_node: defaultdict[str, list[Rejected]] = defaultdict(list)
-    # Collect each user's missing ACL rules across all nodes, so that every hint lists them all. In a later
-    # run, a node may need the permissions that only another node needs now.
+    # Collect each user's missing ACL rules across all nodes, so that every hint lists all of these rules. A
+    # rule that only one node needs now may be needed on another node in a later run.
     rules_by_user: defaultdict[str, list[str]] = defaultdict(list)
     for node, replies in zip(must_support, replies_per_node, strict=True):
         for probe, reply in zip(must_support[node], replies, strict=True):

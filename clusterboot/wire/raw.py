@@ -28,14 +28,14 @@ from clusterboot.wire.traffic import Exchange, OnExchange
 RawReply: TypeAlias = bytes | int | Rejected | None
 # A command with a big value stays in pieces, because joining them would copy the value.
 Pieces: TypeAlias = tuple[bytes | memoryview, ...]
-# Called with the index and the size of a reply of more than a MiB, before it is read.
+# This callback runs before a reply of more than a MiB is read. It gets the reply's index and its size.
 OnBigReply: TypeAlias = Callable[[int, int], Awaitable[None]]
 
-# Seconds between two looks at the send queue.
+# Seconds between two checks of the send queue.
 _SEND_POLL_SECONDS = 0.5
-# The send queue is watched only for bigger requests, which may take long to send.
+# The send queue is watched only for a request that is bigger than this, because it may take long to send.
 _SMALL_REQUEST_BYTES = 2**15
-# A request is recognized by this many bytes from the start of each of its first few pieces.
+# To recognize a repeated request, `RawConnection.ask` samples the start of the request's first few pieces.
 _SAMPLE_BYTES = 256
 _SAMPLED_PIECES = 3
 _CHUNK_BYTES = 2**20
@@ -45,7 +45,8 @@ _OK = b"+OK\r\n"
 _INTEGERS = re.compile(rb"(?::-?[0-9]+\r\n)+")
 _SIZE_BY_HEADER = {b"$%d" % size: size for size in range(_CACHED_SIZES)}
 _COMMON_REPLIES: dict[bytes, RawReply] = {b":-1": -1, b"$-1": None}
-# A result of `_parse`: no data remains, the next reply lacks at least 1 byte, and there are 0 extra replies.
+# `_parse` returns this when it has parsed all the data. No bytes remain, the next reply needs at least 1
+# byte, and no extra replies are expected.
 _ALL_PARSED = (b"", 1, 0)
 
 
@@ -72,8 +73,12 @@ def encode_command(*words: bytes) -> bytes:
 
 
 def encode_per_key(names: Iterable[str], keys: Sequence[bytes]) -> list[bytes]:
-    """Return one RESP string per key, which runs each command in `names` (such as "MEMORY USAGE") on it."""
-    # The key goes between these parts. Each part but the first starts with the line end after the key.
+    """Return one encoded request per key. It runs each command in `names` on that key.
+
+    A name may have several words, as in "MEMORY USAGE".
+    """
+    # A request consists of these parts, with the key between every two of them. A line end must follow the
+    # key, so each part except the first starts with one.
     parts = []
     line_end = b""
     for name in names:
@@ -87,11 +92,12 @@ def encode_per_key(names: Iterable[str], keys: Sequence[bytes]) -> list[bytes]:
 
 
 def pipeline(commands: Sequence[bytes | Pieces]) -> Pieces:
-    """Return encoded commands as few pieces to send."""
+    """Join encoded commands into a few pieces to send. A command that is already in pieces stays that way."""
     with suppress(TypeError):  # joining fails if a command is in pieces, but such big values are rare
         return (b"".join(cast("Sequence[bytes]", commands)),)
     pieces: list[bytes | memoryview] = []
-    for kind, group in groupby(commands, key=type):  # runs of whole commands, and of commands in pieces
+    # Each group has either only whole commands or only commands in pieces.
+    for kind, group in groupby(commands, key=type):
         if kind is bytes:
             pieces.append(b"".join(cast("Iterable[bytes]", group)))
         else:
@@ -118,9 +124,12 @@ async def write_chunks(
 
 
 def _bulk_pieces(size: int, lines: Iterable[bytes]) -> list[bytes]:
-    """Collect the `lines` that make up a string of `size` bytes with line breaks. It may be incomplete."""
+    """Take the lines of one string from `lines`. The string has `size` bytes, including its line breaks.
+
+    If `lines` ends too early, the result is only the start of the string.
+    """
     pieces = []
-    length = -2  # each line counts with the \r\n before it, which the first one lacks
+    length = -2  # the loop adds 2 for the \r\n before each line, but the first line has no \r\n before it
     for line in lines:
         pieces.append(line)
         length += 2 + len(line)
@@ -162,16 +171,20 @@ class RawConnection:
         max_bytes: float = inf,
         on_big_reply: OnBigReply | None = None,
     ) -> list[RawReply]:
-        """Send `commands`, which encodes `count` commands that are all called `label`. Return the replies.
+        """Send `count` encoded commands and return the replies. `label` names the commands in messages.
 
-        Only SCAN and EXEC may reply with a list, whose items then count as replies. Error replies are
-        `Rejected` values. The call fails if the replies total more than `max_bytes`. The bytes count as
-        progress, because a single key can take minutes on a slow network.
+        A reply may be a list only if `label` is SCAN or EXEC. The items of the list are then returned as
+        separate replies. Error replies are `Rejected` values. The call fails if the replies total more than
+        `max_bytes`.
+
+        The bytes that are sent and received count as progress for the run's deadline, because a single key
+        can take minutes on a slow network.
         """
         start = asyncio.get_running_loop().time()
         pieces = (commands,) if isinstance(commands, bytes) else commands
         size = sum(map(len, pieces))
-        # Repeating a request is not progress. Its size and its start tell it from the others.
+        # A repeated request must not count as progress. So identify each request by its size and by samples
+        # of its first bytes.
         samples = [bytes(piece[:_SAMPLE_BYTES]) for piece in pieces[:_SAMPLED_PIECES]]
         on_sent = progress_counter("send", self.node, size, *samples)
         on_received = progress_counter("receive", self.node, size, *samples)
@@ -189,7 +202,7 @@ class RawConnection:
         """Like `ask`, but slower, and for any commands. The replies may be nested lists of any size."""
         start = asyncio.get_running_loop().time()
         rest = b""  # received, but not parsed yet
-        missing = 1  # the least number of bytes that the next reply lacks
+        missing = 1  # the next reply needs at least this many more bytes
         replies: list[Nested] = []
         request = commands if isinstance(commands, bytes) else b"".join(commands)
         async with self._translate_errors():
@@ -229,7 +242,10 @@ class RawConnection:
 
     @contextmanager
     def _watch_send_queue(self, on_progress: Callable[[], object]) -> Iterator[None]:
-        """Call `on_progress` while written bytes leave this machine, whose buffers hold megabytes."""
+        """Call `on_progress` whenever a poll finds that the number of unsent bytes has changed.
+
+        This machine's buffers hold megabytes, so bytes may still be leaving long after they were written.
+        """
         loop = asyncio.get_running_loop()
         timer: asyncio.TimerHandle
 
@@ -257,7 +273,7 @@ class RawConnection:
 
     async def select(self, database: int) -> None:
         """Select a database on a new connection."""
-        if database:  # SELECT requires a permission, and database 0 is usable without it
+        if database:  # skip SELECT for database 0, because SELECT requires a permission
             command = encode_command(b"SELECT", b"%d" % database)
             replies = await self.ask("SELECT", command, count=1, max_bytes=_MAX_LINE_BYTES)
             raise_errors(self.node, *replies)
@@ -272,15 +288,16 @@ class RawConnection:
     ) -> list[RawReply]:
         replies: list[RawReply] = []
         rest = b""  # received, but not parsed yet
-        missing = 1  # the least number of bytes that the next reply lacks
+        missing = 1  # the next reply needs at least this many more bytes
         expected_count = count  # changes if a reply is a list, whose items count as replies
         while len(replies) < expected_count:
-            # A string that is unfinished although it lacks no bytes is longer than its header says.
+            # If all the declared bytes of a string have arrived and the string still has not ended, it is
+            # longer than its header says.
             string_exceeds_its_length = missing <= 0
             if string_exceeds_its_length or missing > max_bytes:
                 raise ValueError("reply is too long")
             if missing > _CHUNK_BYTES:
-                # Only a string can be this long, and `rest` has its header and its beginning.
+                # Only a string can be this long. `rest` holds the string's header and its first bytes.
                 _header, _, beginning = rest.partition(b"\r\n")
                 if on_big_reply:
                     reply_index = len(replies)
@@ -303,7 +320,11 @@ class RawConnection:
     async def _read_big_string(
         self, beginning: bytes, missing: int, on_progress: Callable[[int], object]
     ) -> bytes:
-        """Return a string whose `missing` bytes include the line end. BytesIO avoids copying it."""
+        """Read the rest of a big string, and return the whole string.
+
+        `missing` is the number of bytes left to read, including the final line end. Using BytesIO avoids a
+        copy of the string.
+        """
         value = BytesIO()
         value.write(beginning)
         while missing:
@@ -323,8 +344,8 @@ class RawConnection:
     def _parse(self, label: str, data: bytes, replies: list[RawReply]) -> tuple[bytes, int, int]:
         """Add the complete replies in `data` to `replies`.
 
-        Returns the remaining data, the minimum number of bytes needed to complete it, and how many extra
-        replies to expect, since list items count as replies.
+        Returns the unparsed data, the minimum number of bytes that the next reply still needs, and the number
+        of extra replies to expect. Extra replies come from lists, because each item counts as a reply.
         """
         # Two shortcuts: the data has only OKs, or only numbers.
         if data.startswith(_OK):
@@ -335,7 +356,8 @@ class RawConnection:
         if _INTEGERS.fullmatch(data):
             replies += map(int, data[1:].split(b":"))  # `int` ignores the line ends
             return _ALL_PARSED
-        # A copy spends most of its time here, and one `split` is much faster than reading reply by reply.
+        # Split all the data at once, which is much faster than reading reply by reply. Copying keys spends
+        # most of its time here.
         *complete_lines, partial_line = data.split(b"\r\n")
         lines = iter(complete_lines)
         size_of = _SIZE_BY_HEADER.get
@@ -358,13 +380,14 @@ class RawConnection:
                     replies.append(self._line_reply(label, line))
                     continue
                 size = int(line[1:])
-            # `line` is the header of a string, which is usually all of the next line.
+            # `line` is the header of a string. Usually the next line holds the whole string.
             value = next(lines, None)
-            if value is None or len(value) != size:  # it has line breaks, or is incomplete
+            if value is None or len(value) != size:  # the string has line breaks or is incomplete
                 string_lines = lines if value is None else chain((value,), lines)
                 pieces = _bulk_pieces(size, string_lines)
                 value = b"\r\n".join(pieces)
-                if not pieces or len(value) < size:  # incomplete; even an empty string has one line
+                # Even an empty string has one line, so a string without any pieces is incomplete too.
+                if not pieces or len(value) < size:
                     rest = b"\r\n".join([line, *pieces, partial_line])
                     full_size = len(line) + 2 + size + 2  # the header and the string, each with its \r\n
                     return rest, full_size - len(rest), extra_reply_count
@@ -383,7 +406,7 @@ class RawConnection:
     async def _read_more(
         self, data: bytes, missing: int, on_progress: Callable[[int], object] = lambda size: None
     ) -> bytes:
-        """Return `data` extended by at least `missing` bytes. `on_progress` gets the size of each piece."""
+        """Return `data` extended by at least `missing` bytes. `on_progress` gets the size of each chunk."""
         parts = [data]
         while missing > 0:
             chunk = await self._reader.read(_CHUNK_BYTES)
@@ -431,7 +454,10 @@ class RawConnection:
             return await self._read_more(b"", missing=1)
 
     def acknowledge_nothing(self) -> None:
-        """Tell a primary that this reader is alive, with an offset that never satisfies a client's WAIT."""
+        """Tell a primary that this reader is alive.
+
+        The acknowledged offset is 0, so that this reader never satisfies a client's WAIT.
+        """
         if not self._writer.is_closing():
             self._writer.write(encode_command(b"REPLCONF", b"ACK", b"0"))
 
@@ -443,7 +469,8 @@ class RawConnection:
             raise ValueError("not a reply to PSYNC")
 
     async def _read_line(self) -> bytes:
-        # Until the file starts, the server sends a newline every second, even if its save is stuck.
+        # Skip bare newlines. Until the file starts, the server sends one every second, even if its save is
+        # stuck.
         line = await self._reader.readline()
         while line == b"\n":
             line = await self._reader.readline()
@@ -453,7 +480,7 @@ class RawConnection:
 
     async def _read_exactly(self, length: int) -> AsyncIterator[bytes]:
         while length > 0:
-            # Read no further, because writes may follow the file.
+            # Do not read past the end of the file, because the replication stream may follow it.
             piece = await self._reader.read(min(length, _CHUNK_BYTES))
             if not piece:
                 raise ConnectionResetError("the stream ended in the middle of a reply")

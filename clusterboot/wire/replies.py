@@ -26,10 +26,12 @@ ENABLE_CLUSTER = (
     "set {} in its config file, and change nothing else in that file. Stop it with 'SHUTDOWN SAVE', which "
     "keeps its keys, and start it again. 'clusterboot status HOST:PORT' shows what else it needs"
 )
-# By problem code: the message for a user who has given options instead of a topology file.
+# These messages replace the usual ones if the user has given options instead of a topology file. Each key is
+# a problem code.
 _OPTION_MESSAGES = {"auth-required": "{node} requires a password, but none was given."}
-# For each problem code: the pattern at the start of the reply, the message and the hint. The first match
-# wins. If the reply suggests SCRIPT KILL or FUNCTION KILL, `or_kill` adds that command to the hint.
+# Each problem code maps to a pattern, a message and a hint. The pattern must match the start of the reply,
+# and the first match wins. If the reply suggests SCRIPT KILL or FUNCTION KILL, the placeholder `or_kill` adds
+# that command to the hint.
 _KNOWN_ERRORS = {
     "auth-required": (
         r"NOAUTH\b|ERR operation not permitted",
@@ -102,21 +104,23 @@ _KNOWN_ERRORS = {
     "busy": (r"BUSY\b", "{node} is busy and accepts no other commands: {text}", "wait for it{or_kill}"),
 }
 _KILL_HINT = ", or run '{}' on it, which works if the script has not written anything"
-# Shown below the hint, but not offered to scripts as a command, since it would overwrite any masterauth.
+# This command line is shown below the hint. It is not offered to scripts as a command to run, because it
+# would overwrite an existing masterauth.
 _SET_MASTERAUTH = call_line(names=(), command='CONFIG SET masterauth "${REDIS_PASSWORD:?}"')
 _EXTRA_LINES = {"auth-required": (_SET_MASTERAUTH,)}
 # Matches NOPERM, including the form that EXEC uses: "EXECABORT Transaction discarded because of: NOPERM …".
 _DENIED = re.compile(r"(EXECABORT .*: )?NOPERM\b")
-# The parts of an error reply that must not be shown. "Unknown command" echoes the arguments, which may
-# include a password, as in 'redis-cli -a x'. ACL SETUSER echoes the word that it rejects, which may be a
-# password unless it starts like a rule. A busy server suggests SHUTDOWN NOSAVE, which would lose keys.
+# These parts of an error reply must not be shown:
+# - The error "unknown command" echoes the arguments. They may include a password, as in 'redis-cli -a x'.
+# - ACL SETUSER echoes the word that it rejects. Unless that word starts like a rule, it may be a password.
+# - A busy server suggests SHUTDOWN NOSAVE, which would lose keys.
 _UNSAFE_PARTS = re.compile(
     r", with args.*"  # the echoed arguments
     r"|(?<=ACL SETUSER modifier) '[^-+~&%(].*'(?=: )"  # the rejected word
     r"| or (kill the server in a hard way using the )?SHUTDOWN NOSAVE( command)?",
     re.DOTALL,
 )
-# NOPERM can also deny access to keys, channels or databases. Each kind has an ACL rule that allows it.
+# NOPERM can also deny access to keys, channels or databases. One ACL rule grants each kind of access.
 _DENIED_ACCESS = re.compile(r"permissions to access .*?\b(key|channel|database)")
 _ACCESS_RULES = {"key": ("~*",), "channel": ("&*",), "database": ("alldbs",)}
 
@@ -132,17 +136,17 @@ _TRANSIENT = re.compile(
     r"|i can only replicate a (master|primary), not a replica))"
 )
 
-# Errors that clear within seconds. The first means that the node is still deleting the keys of slots that it
-# exported by atomic slot migration (clusterCommand in Redis 8.4). The second means that it has not learned
-# yet that a replica was promoted.
+# Errors that clear within seconds. The first error follows an atomic slot migration: the node is still
+# deleting the keys of the exported slots (see clusterCommand in Redis 8.4). The second error means that the
+# node has not learned yet that a replica was promoted.
 _RETRYABLE = ("pending trim job", "Target node is not a master")
 
 
 class Login(str):
-    """A placeholder in a MIGRATE command for AUTH with the named node's credentials.
+    """A placeholder for the AUTH arguments of a MIGRATE command. Its text is the name of a node.
 
-    `client.Fleet` fills in the credentials when it sends the command, or omits AUTH if there are none. This
-    keeps secrets out of commands everywhere else.
+    When `client.Fleet` sends the command, it fills in that node's credentials. If the node has no password,
+    the fleet omits AUTH. This keeps secrets out of commands everywhere else.
     """
 
     __slots__ = ()
@@ -151,7 +155,8 @@ class Login(str):
 class FilteredCommand(tuple[str, ...]):
     """A command whose reply may be of any length, because only lines containing `line_filter` are kept.
 
-    Short replies may be returned unfiltered. CLIENT LIST for 20,000 clients is 10 MB.
+    The filter is meant for long replies: CLIENT LIST for 20,000 clients is 10 MB. A short reply may be
+    returned unfiltered.
     """
 
     line_filter: str
@@ -164,7 +169,7 @@ class FilteredCommand(tuple[str, ...]):
 
 
 class Rejected(str):
-    """The text of an error reply, with the names of the ACL user that got it and of the rejected command."""
+    """The text of an error reply. `command` names the rejected command, and `user` names the ACL user."""
 
     __slots__ = ("command", "user")
     user: str
@@ -200,7 +205,7 @@ class Rejected(str):
     def transient(self) -> bool:
         """Whether the error may be harmless, because gossip is spreading or another run got there first.
 
-        The next look shows whether the step is still needed.
+        The next poll of the nodes shows whether the rejected step is still needed.
         """
         return _TRANSIENT.match(self) is not None
 
@@ -297,7 +302,10 @@ def sanitize_error(text: str) -> str:
 
 
 def permission_problem(node: str, refused: Sequence[Rejected], rules: Iterable[str] = ()) -> Problem:
-    """Return the problem for denied commands. Its hint grants the missing ACL rules, or `rules` if given."""
+    """Return the problem for denied commands.
+
+    The hint shows how to grant `rules`. If `rules` is not given, it shows how to grant the missing ACL rules.
+    """
     commands = _without_repeats(reply.command for reply in refused if not reply.denied_data)
     kinds_of_data = _without_repeats(reply.denied_data for reply in refused if reply.denied_data)
     actions = []
@@ -329,7 +337,7 @@ def _without_repeats(words: Iterable[str]) -> list[str]:
 
 
 def acl_remedy(user: str, rules: Iterable[str]) -> Remedy:
-    """Return the remedy that grants `rules` to a user, quoted to work in both a shell and redis-cli."""
+    """Return the remedy that grants `rules` to a user. Its quoting works in both a shell and redis-cli."""
     arguments = [_quote_if_needed(word) for word in (user, *rules)]
     line = "ACL SETUSER " + " ".join(arguments)
     hint = "run this as an administrator on each node that lacks the permission:"
@@ -374,7 +382,7 @@ def went_silent_problem(node: str) -> Problem:
 
 
 def unreached_member_problem(address: str) -> Problem:
-    """Return the problem for a member that was not found at the address that others list for it."""
+    """Return the problem for a member that was not found at `address`, where other nodes list it."""
     return node_problem("not-answering", f"the member at {address} cannot be reached.", address)
 
 

@@ -16,8 +16,8 @@ from clusterboot.base.addresses import is_ip_address, is_loopback_address
 from clusterboot.errors import NodeFailed, Problem, node_problem
 from clusterboot.topology import Announce, Node, Topology
 
-# Maximum seconds to resolve a hostname that comes from a node's settings rather than from the topology. If
-# the lookup fails, the address at which the node answered is used instead.
+# This time limit applies to the lookup of a hostname from a node's settings, not to a hostname from the
+# topology. If the lookup fails, clusterboot uses the address at which the node answered.
 _LOOKUP_SECONDS = 2.0
 
 
@@ -61,9 +61,12 @@ async def resolve_announced(
 ) -> Topology:
     """Return the topology with a numeric address for each node that is announced by hostname.
 
-    CLUSTER MEET accepts only numeric addresses. `hosts` maps each node to its announced host (from the
-    topology or the node itself) and the address at which it answered. Lookups must finish by `until` (loop
-    time). Raises NodeFailed listing every name in the topology that does not resolve.
+    CLUSTER MEET accepts only numeric addresses. `hosts` maps each node's name to a pair: the announced host,
+    and the address at which the node answered. The announced host comes from the topology or from the node's
+    settings.
+
+    A hostname from the topology must resolve by `until` (loop time). Raises NodeFailed with a problem for
+    each such hostname that does not.
     """
 
     async def resolve_node(node: Node) -> Node | Problem:

@@ -1,6 +1,6 @@
 """Encodes commands and reads replies, in RESP2.
 
-A move sends a command for each of millions of keys, so the common cases run no Python code per command.
+The common cases run no Python code per command, because a move sends a command for each of millions of keys.
 """
 
 from __future__ import annotations
@@ -13,27 +13,28 @@ from itertools import chain
 
 from clusterboot.wire.replies import Command, Rejected, Reply
 
-# Limits for all replies to one request. CLUSTER LINKS for 2,000 nodes is 1 MB with 52,000 elements.
+# The limits on bytes and elements apply to all replies to one request together. For comparison, CLUSTER LINKS
+# for 2,000 nodes is 1 MB and has 52,000 elements.
 MAX_BYTES = 8 * 2**20
 MAX_ELEMENTS = 60_000
 MAX_DEPTH = 8
-# Replies with user data get this many times the limits: 1 GiB.
+# For replies with user data, the limits on bytes and elements are multiplied by this. That allows 1 GiB.
 _DATA_FACTOR = 128
 _MAX_LINE_BYTES = 2**16
 # The size of each read.
 _CHUNK_BYTES = 2**16
 _MEBIBYTE = 2**20
-# Keys are binary, so bytes that are not valid UTF-8 become lone surrogates and are sent back unchanged.
-# `render/words` and `render/json` escape them.
+# Keys are binary. This error handler decodes bytes that are not valid UTF-8 as lone surrogates, so that they
+# can be sent back unchanged. `render/words` and `render/json` escape the surrogates.
 KEEP_BYTES = "surrogateescape"
-# Each of these matches a run of replies of one kind, so that they can be parsed in one go.
+# Each pattern matches consecutive replies of one kind, so that these replies can be parsed in one go.
 _NUMBERS = re.compile(r"(?::-?[0-9]+\r\n)+")
 _STATUSES = re.compile(r"(?:\+[^\r\n]*\r\n)+")
 _ASCII_STRINGS = re.compile(r"(?:\$[0-9]+\r\n[ -~]*\r\n)+")
 
 
 class ReplyTooLong(ValueError):
-    """A RESP2 reply has too many bytes or elements. The message says which limit."""
+    """A RESP2 reply has too many bytes or elements. The message names the limit that it exceeds."""
 
 
 def encode(commands: Sequence[Command]) -> bytes:
@@ -70,7 +71,8 @@ class ReplyReader:
     def reset_limits(self, on_progress: Callable[[], None] | None = None) -> None:
         """Reset the limits for the replies to the next request.
 
-        With `on_progress`, the higher limits for user data apply, and it is called for each MiB received.
+        If `on_progress` is given, the higher limits for user data apply. The reader then calls `on_progress`
+        for each MiB that it receives.
         """
         self._on_progress = on_progress
         self._bytes_since_full_mib = 0
@@ -84,7 +86,8 @@ class ReplyReader:
         A bulk reply keeps all its bytes (`KEEP_BYTES`), so that it can be sent back. If `line_filter` is
         given, only the lines that contain it are kept, and the reply may be of any length.
 
-        Raises ReplyTooLong, another ValueError for invalid RESP2, or ConnectionResetError if the stream ends.
+        Raises ReplyTooLong if the reply has too many bytes or elements, and a plain ValueError if it is not
+        valid RESP2. Raises ConnectionResetError if the stream ends.
         """
         if depth > MAX_DEPTH:
             raise ValueError("reply is nested too deeply")
@@ -118,7 +121,8 @@ class ReplyReader:
             raise ReplyTooLong(f"more than {self._limit_factor * MAX_ELEMENTS:,} elements")
         elements: list[Reply] = []
         while len(elements) < length:
-            # Take what the two quick readers can parse, and then one element in the slow way.
+            # First take the elements that the two fast methods can parse from the buffer. Then read one
+            # element with `read`, which is slower but handles every kind.
             elements += self._read_ascii_strings(length - len(elements))
             elements += self.read_buffered(length - len(elements))
             if len(elements) < length:
@@ -126,15 +130,19 @@ class ReplyReader:
         return elements
 
     def _read_ascii_strings(self, limit: int) -> list[str]:
-        """Return up to `limit` strings from the buffer, if they are like most key names: one line of text."""
+        """Return up to `limit` strings from the buffer.
+
+        This handles only strings that are one line of printable ASCII, as most key names are.
+        """
         match = _ASCII_STRINGS.match(self._data, self._offset)
         if not match:
             return []
-        # Each string has two lines: a header with its length, and its text. `tail` is beyond the limit.
+        # Each string has two lines: a header with its length, and its text. `tail` holds any strings beyond
+        # `limit`, which stay unread.
         *lines, tail = match[0].split("\r\n", 2 * limit)
         headers = lines[::2]
         strings = lines[1::2]
-        # Check all lengths in one comparison, such as "$3$12$5".
+        # Check all lengths at once, by comparing the joined headers, such as "$3$12$5".
         header_template = "$%d" * len(strings)
         expected_headers = header_template % tuple(map(len, strings))
         if "".join(headers) != expected_headers:
@@ -155,7 +163,8 @@ class ReplyReader:
             match = _NUMBERS.match(data, offset) or _STATUSES.match(data, offset)
             if match:
                 wanted = limit - len(replies)
-                *lines, tail = match[0].split("\r\n", wanted)  # `tail` is beyond the limit, and stays unread
+                # `tail` holds any replies beyond `limit`, which stay unread.
+                *lines, tail = match[0].split("\r\n", wanted)
                 if match.re is _NUMBERS:
                     numbers = "".join(lines)  # such as ":1:0:25"
                     replies += map(int, numbers[1:].split(":"))
@@ -191,7 +200,10 @@ class ReplyReader:
         return line[:-2]  # without it
 
     async def _read_lines_with(self, line_filter: str, length: int) -> str:
-        """Return the lines of a bulk reply that contain `line_filter`. Only those count toward MAX_BYTES."""
+        """Read a bulk reply, and keep the lines that contain `line_filter`.
+
+        The dropped lines do not count toward MAX_BYTES.
+        """
         matches = []
         tail = ""  # the start of a line that is not complete yet
         unread_bytes = length
@@ -216,7 +228,7 @@ class ReplyReader:
         return self._consume(length)
 
     async def _receive(self, missing: int = 1) -> None:
-        """Add at least `missing` bytes to the buffer. Joining them only once keeps long replies fast."""
+        """Add at least `missing` bytes to the buffer. For speed, the received parts are joined only once."""
         parts = []
         while missing > 0:
             data = await self._stream.read(_CHUNK_BYTES)
@@ -244,7 +256,7 @@ class ReplyReader:
         taken = self._data[self._offset : self._offset + length]
         self._offset += length
         if self._offset == len(self._data):
-            # Otherwise each connection would keep its last reply in memory.
+            # Free the buffer. Otherwise each connection would keep its last reply in memory.
             self._data = ""
             self._offset = 0
         return taken

@@ -1,6 +1,6 @@
-"""Builds the TLS context that all connections share from the topology's files, and reads certificates.
+"""Builds the TLS context from the files that the topology names, and reads certificates.
 
-`failures` explains failed handshakes.
+All connections share that context. The module `failures` explains failed handshakes.
 """
 
 from __future__ import annotations
@@ -18,16 +18,16 @@ from clusterboot.errors import Exit, Problem, UsageError
 from clusterboot.topology import Tls
 
 _MAX_FILE_BYTES = 16 * 2**20
-_VERSIONS = {"1.2": ssl.TLSVersion.TLSv1_2, "1.3": ssl.TLSVersion.TLSv1_3}
+_VERSION_BY_NAME = {"1.2": ssl.TLSVersion.TLSv1_2, "1.3": ssl.TLSVersion.TLSv1_3}
 _PEM_CERTIFICATE = b"-----BEGIN CERTIFICATE-----"
 _PEM_KEY = b"PRIVATE KEY-----"
 
 
 def tls_context(tls: Tls) -> ssl.SSLContext:
-    """Return the context for `tls`. Raises UsageError naming the file if one cannot be used."""
+    """Return the context for `tls`. If a file cannot be used, raises a UsageError that names the file."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     if tls.min_version is not None:
-        context.minimum_version = _VERSIONS[tls.min_version]
+        context.minimum_version = _VERSION_BY_NAME[tls.min_version]
     context.check_hostname = tls.verify
     context.verify_mode = ssl.CERT_REQUIRED if tls.verify else ssl.CERT_NONE
     if tls.ca is None:
@@ -91,7 +91,11 @@ def ssl_reason(error: ssl.SSLError) -> str:
 
 
 def _file_error(setting: str, path: Path, reason: str, option_reason: str = "") -> UsageError:
-    """Return the error for an unusable file. `option_reason` is needed only if `reason` names a setting."""
+    """Return the error for an unusable file.
+
+    `option_reason` replaces `reason` if the user has given options instead of a topology file. It is needed
+    only if `reason` names a setting.
+    """
     hint = f"correct tls.{setting} in the topology; paths are relative to the topology file's directory"
     message = f"tls.{setting} ({path}) cannot be used: {reason}."
     option_message = f"--tls-{setting} ({path}) cannot be used: {option_reason or reason}."
@@ -111,7 +115,7 @@ async def read_certificate(context: ssl.SSLContext, ip: str, port: int) -> Certi
 
 
 def unverified_context() -> ssl.SSLContext:
-    """Return a context that accepts any certificate, for connections that only read it."""
+    """Return a context that accepts any certificate, for connections that only read the certificate."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
@@ -125,14 +129,14 @@ def peer_certificates(writer: asyncio.StreamWriter) -> list[Certificate]:
         return []
     if sys.version_info >= (3, 13):
         return _parse_chain(session.get_verified_chain())
-    # Older versions have the same method only on the object that `session` wraps.
+    # Before Python 3.13, this method exists only on the private object that `session` wraps.
     chain = session._sslobj.get_verified_chain() or ()
     pem_texts = (certificate.public_bytes() for certificate in chain)
     return _parse_chain(ssl.PEM_cert_to_DER_cert(pem) for pem in pem_texts)
 
 
 def certificates_in_file(path: Path) -> list[Certificate]:
-    """Return the certificates in a PEM file; none if it cannot be read right now."""
+    """Return the certificates in a PEM file, or an empty list if the file cannot be read right now."""
     try:
         _preamble, *blocks = path.read_bytes().split(_PEM_CERTIFICATE)
     except OSError:

@@ -1,6 +1,7 @@
 """Redacts commands and their replies for --verbose and --log. Pure.
 
-`node_commands` defines what may be shown. For the rest (passwords, keys, values, code), only sizes are shown.
+`node_commands` defines what may be shown. Everything else, such as passwords, keys, values and code, is left
+out or replaced by its size.
 """
 
 from __future__ import annotations
@@ -19,8 +20,9 @@ from clusterboot.wire.replies import Command, Login, Rejected, Reply
 _PUBLIC_SETTINGS = re.compile(r"(cluster|repl-diskless)-[a-z-]+|tls-(cluster|replication)|(tls-)?port")
 _STATUS_REPLIES = ("OK", "QUEUED", "NOKEY")
 _EMPTY_QUOTES = '""'
-# The part of an error that is safe to show when the command is redacted. Servers echo arguments and code in
-# quotes or after a colon. MIGRATE echoes its target's error.
+# When a command is redacted, only this prefix of its error is safe to show. The prefix ends at the first
+# quote or ": ", because that is where servers echo arguments and code. An error of MIGRATE may repeat the
+# target's error after a colon, so the prefix continues past that colon.
 _SAFE_ERROR_PREFIX = re.compile(
     r"(ERR Target instance replied with error: )?"
     r"((?!: )[^'\"`])*"  # up to the first ": " or quote
@@ -30,7 +32,7 @@ _SAFE_ERROR_PREFIX = re.compile(
 class Exchange(NamedTuple):
     """A redacted command and its reply. If `failed` is set, `reply` is an error or explains a missing reply.
 
-    Both may contain control characters sent by the node.
+    `command` and `reply` may both contain control characters that the node sent.
     """
 
     node: str
@@ -58,7 +60,10 @@ class Recorder:
         self._pending: deque[tuple[Command, float]] = deque()  # unanswered commands, and when they were sent
 
     def on_connect(self, *where: str) -> None:
-        """Record that a connection is being opened. It is logged as CONNECT, and its reply is the address."""
+        """Record that a connection is being opened.
+
+        The log shows this as a command named CONNECT. Its reply is the address that was reached.
+        """
         command = ("CONNECT", *where)
         self._pending.append((command, self._clock()))
 
@@ -80,7 +85,7 @@ class Recorder:
         self._report(command, sent_at, shown_reply, failed=isinstance(reply, Rejected))
 
     def on_failure(self, error: BaseException) -> None:
-        """Report the unanswered commands, with the reason."""
+        """Report each unanswered command, along with the reason why it got no reply."""
         reason = error.problems[0].message if isinstance(error, ClusterbootError) else "stopped waiting"
         for command, sent_at in self._pending:
             self._report(command, sent_at, _redact_error(command, reason), failed=True)
@@ -152,7 +157,8 @@ def redact_reply(command: Command, reply: Reply) -> str:
 
 
 def _redact_error(command: Command, text: str) -> str:
-    # A server that does not know CONFIG echoes the values of CONFIG SET.
+    # If a server does not know CONFIG, its error echoes the values of CONFIG SET. So cut off that error, even
+    # though the table in `node_commands` marks the command as visible.
     echoes_values = command_name(command) == "CONFIG SET" and "with args" in text
     is_fully_visible = _visible_word_count(command) == len(command)
     if is_fully_visible and not echoes_values:
