@@ -9,7 +9,11 @@ from clusterboot.core.nodes.views import View
 
 
 class Selection(NamedTuple):
-    """The keys that match `pattern` in one `database`, which are copied into database 0. None means all."""
+    """The keys to copy, chosen by their `database` and by a `pattern` for their names.
+
+    A field that is None does not limit the selection. If one database is selected, its keys are copied into
+    database 0.
+    """
 
     database: int | None = None
     pattern: str | None = None
@@ -21,7 +25,7 @@ class Selection(NamedTuple):
 
     @property
     def flags(self) -> str:
-        """The options that every suggested command has to repeat, each preceded by a space."""
+        """The selection as options, which every suggested command must repeat. A space precedes each."""
         flags = ""
         if self.database is not None:
             flags += f" --database {self.database}"
@@ -39,7 +43,10 @@ class Selection(NamedTuple):
         return phrase
 
     def databases(self, view: View) -> dict[int, int]:
-        """Return a server's key count in each selected database that has keys, whatever their names."""
+        """Return a server's key count for each selected database that is not empty.
+
+        The counts include the keys that do not match `pattern`.
+        """
         counts = {}
         for number, key_count in sorted(view.databases.items()):
             is_selected = self.database is None or self.database == number

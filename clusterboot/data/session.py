@@ -22,7 +22,9 @@ from clusterboot.wire.pauses import call_after_pauses
 class Session:
     """The connections to a cluster, the warnings so far, and the latest views of its nodes.
 
-    The timeout message names the run's `activity` or, more specifically, what it was `waiting` for.
+    If the run times out, the message quotes `waiting`, which says what the run is waiting for. If `waiting`
+    is empty, the message quotes the more general `activity`.
+
     `sources` has the sessions of the live servers or clusters that the run reads.
     """
 
@@ -56,7 +58,7 @@ class Session:
         self.warnings.add(problems)
 
     def reword(self, problem: Problem) -> Problem:
-        """Return the problem, without any advice to start a stopped node if that could lose keys."""
+        """Return the problem. If starting its stopped node could lose keys, advise `status` instead."""
         if problem.source:  # a source's session has already reworded it
             return problem
         return with_status_first_hint(problem, self.views, writes_keys=True)
@@ -70,8 +72,8 @@ class Session:
     async def running(self, *others: Session, has_own_nodes: bool = True) -> AsyncIterator[None]:
         """Raise OutOfTime at the deadline, and pass the problems of a NodeFailed through `reword`.
 
-        OutOfTime also names the nodes that do not answer, in this session and in the `others`. Pass
-        `has_own_nodes=False` if the `others` have all nodes of this session, so that none is named twice.
+        OutOfTime also names the nodes that do not answer, in this session and in the `others`. If all nodes
+        of this session also belong to the `others`, pass `has_own_nodes=False`. No node is then named twice.
         """
         try:
             with call_after_pauses(self.deadline.exclude_pause):

@@ -45,7 +45,7 @@ def replicas_of(primary: View, views: Views) -> list[View]:
 async def look_at_shards(session: Session, look: _LookFunction | None = None) -> Views:
     """Return the views of the nodes that answer. Raises unless each slot has exactly one owner among them.
 
-    An unreachable node that owns no slots only causes a warning, because a dead replica must not stop the
+    If an unreachable node owns no slots, this only warns about it, because a dead replica must not stop the
     nightly backup. `look` defaults to `look_at_nodes`.
     """
     if look is None:
@@ -58,7 +58,8 @@ async def look_at_shards(session: Session, look: _LookFunction | None = None) ->
         is_outage = any(problem.exit is Exit.NODE for problem in problems)
         if not problems or is_outage:
             break
-        # While slots are moving, nodes that are queried a moment apart may disagree about the owners.
+        # While slots are moving, nodes that are queried a moment apart may disagree about the owners. So
+        # wait and look again.
         await asyncio.sleep(POLL_SECONDS)
     raise_problems(problems)
     raise_problems(_keys_at_risk_refusals(views))
@@ -72,9 +73,10 @@ async def look_at_shards(session: Session, look: _LookFunction | None = None) ->
 
 
 def _keys_at_risk_refusals(views: Views) -> Iterator[Problem]:
-    """Yield a refusal for each lasting danger to keys.
+    """Yield a refusal for each problem that puts keys at risk, unless the problem is transient.
 
-    If a primary has restarted empty, a backup without its keys would look complete.
+    For example, a primary may have restarted empty. A backup would then lack that shard's keys, but would
+    look complete.
     """
     hint = f"keys are at risk: run '{STATUS}' now for the next step"
     for problem in urgent_problems(views, ids={}):
@@ -83,21 +85,21 @@ def _keys_at_risk_refusals(views: Views) -> Iterator[Problem]:
 
 
 def _refuse_emptied_primaries(views: Views) -> None:
-    """Raise Refused if a primary has no keys, and its replica has some that cannot be compared."""
-    # Without key counts, a primary that has lost its keys looks like one that never had any.
+    """Raise Refused if a primary is empty, and its replica has keys that could not be compared with it."""
+    # Without the comparison, a primary that has lost its keys looks like a primary that never had any.
     empty = {view.id for view in slot_owners(views) if not view.key_count}
     for view in views.values():
         if view.compare_error and view.me.primary_id in empty:
             message = f"{view.name} has keys, but its primary has none and may have started without its data."
             emptied = refusal("primary-emptied", message, view.name)
-            # With this login, `status` cannot compare the keys either, so it would not show how to save them.
+            # With this login, `status` cannot compare the keys either, so the hint asks for another login.
             hint = f"a sync may delete these keys. Run '{STATUS}' now, but with an administrator's login, "
             hint += "because this user cannot compare keys"
             raise_problems([with_status_hint(emptied, hint)])
 
 
 async def look_at_nodes(session: Session) -> tuple[Views, dict[str, Problem]]:
-    """Return the views of the members that answer, and the other members' problems by ID."""
+    """Return the views of the members that answer, and the other members' problems by node ID."""
     topology = session.topology
     fleet = session.fleet
     look = await look_at(fleet, topology.names)
@@ -118,13 +120,17 @@ async def look_at_nodes(session: Session) -> tuple[Views, dict[str, Problem]]:
 
 
 def _unserved_problems(views: Views, away: Mapping[str, Problem]) -> Iterator[Problem]:
-    """Yield problems for slots that none of these nodes serves. `away` has the unreachable nodes by ID."""
+    """Yield problems for the slots that no node in `views` serves.
+
+    `away` has the problem of each unreachable node, by node ID.
+    """
     missing = ALL_SLOTS - views.served_slots
-    absent = {}  # the owners of those slots that did not answer, as the other nodes list them
+    # Find the nodes that own missing slots but did not answer. The other nodes' lines describe them.
+    absent_owner_by_id = {}
     for line in views.lines:
         if (line.slots & missing) and line.id not in views.name_by_id:
-            absent[line.id] = line
-    for node_id, line in absent.items():
+            absent_owner_by_id[line.id] = line
+    for node_id, line in absent_owner_by_id.items():
         if node_id in away:
             name = away[node_id].node
             message = f"the shard with {line.slots.phrase} is unavailable: its primary {name} cannot be used."
@@ -135,7 +141,7 @@ def _unserved_problems(views: Views, away: Mapping[str, Problem]) -> Iterator[Pr
             message += "not in the topology."
             hint = f"add it under 'nodes'; if it is dead, {_STATUS_HINT}"
             yield with_status_hint(node_problem("shard-unavailable", message, line.address), hint)
-    unassigned = missing - union(line.slots for line in absent.values())
+    unassigned = missing - union(line.slots for line in absent_owner_by_id.values())
     if unassigned:
         unserved = refusal("slots-missing", f"no node serves {unassigned.phrase}.", hint=f"run '{UP}' first")
         if views.fresh:
@@ -143,14 +149,15 @@ def _unserved_problems(views: Views, away: Mapping[str, Problem]) -> Iterator[Pr
         else:
             yield with_status_hint(unserved)
         for node_id, problem in away.items():
-            if node_id not in absent:
+            if node_id not in absent_owner_by_id:
                 yield problem.with_hint()  # drop the hint, as above
 
 
 def _dispute_refusals(views: Views) -> Iterator[Problem]:
-    """Yield a refusal for each primary with slots that another node also claims or has taken over."""
-    # Gossip lags behind moves, so rely on what others say about a node only if it did not answer.
-    claims = {}  # many nodes repeat the same claim
+    """Yield a refusal for each primary whose slots another node claims with the same or a higher epoch."""
+    # If a node has answered, use only its own line, because gossip lags behind slot moves. If a node has not
+    # answered, use the lines that the other nodes have about it.
+    claims = {}  # a dict drops the duplicates, because many nodes repeat the same claim
     for line in views.lines:
         is_reliable = line.myself or line.id not in views.name_by_id
         if is_reliable and line.slots:

@@ -22,8 +22,8 @@ from clusterboot.wire.ask import Asker
 from clusterboot.wire.raw import RawConnection, RawReply, any_rejected, encode_command, encode_per_key
 from clusterboot.wire.replies import Rejected, raise_errors
 
-# Max keys per batch. A large batch does not block a server, which reads it in pieces and serves its other
-# clients in between.
+# Max keys per batch. A large batch does not block a server, because the server reads the commands in pieces
+# and serves its other clients in between.
 _MAX_KEYS = 2000
 # The bounds of `Origin.batch_bytes`.
 _MIN_BYTES = 2**15
@@ -32,7 +32,8 @@ _MAX_BYTES = 2**20
 _BATCHES_IN_FLIGHT = 6
 # Dumps above this size are copied one at a time, so that memory use depends only on the biggest key.
 _BIG_VALUE_BYTES = 16 * 2**20
-# Batches in flight count toward the target's maxmemory, so they are smaller if it has little free memory.
+# If a primary of the target has less free memory than `_LOW_MEMORY_BYTES`, a batch has at most
+# `_LOW_MEMORY_KEYS` keys. The reason is that batches in flight count toward the target's maxmemory.
 _LOW_MEMORY_BYTES = 256 * 2**20
 _LOW_MEMORY_KEYS = 250
 
@@ -58,7 +59,7 @@ class Values(NamedTuple):
         )
 
     def between(self, start: int, end: int) -> Values:
-        """Return the values from index `start` up to, but without, index `end`."""
+        """Return the values from index `start` up to, but not including, index `end`."""
         return Values(
             keys=self.keys[start:end],
             slots=self.slots[start:end],
@@ -68,10 +69,11 @@ class Values(NamedTuple):
 
 
 class Origin(NamedTuple):
-    """One server of a `source`, which holds the keys of some `slots`.
+    """One server of a `source`. The server holds the keys of some `slots`.
 
     `rewording_errors` is a context manager that rewords errors to name the source. `clock_offset` is how many
-    seconds the server's clock is ahead of this machine's. A server that is not `live` has loaded a file.
+    seconds the server's clock is ahead of this machine's. `live` is false for a local server that has loaded
+    an RDB file.
     """
 
     source: str
@@ -111,13 +113,17 @@ class KeyReader:
         self._has_connected = False
 
     async def connect(self) -> RawConnection:
-        """Return the connection, which is opened if necessary. A server closes it after its `timeout`."""
+        """Return the connection, and open it first if necessary.
+
+        It may have to be reopened, because a server closes connections that are idle for its `timeout`.
+        """
         if self._has_connected and not self.connection.closed:
             return self.connection
         view = self.origin.view
         with self.origin.rewording_errors():
             source = await self.stack.enter_async_context(self.origin.fleet.raw(view.name))
-            # A SCAN cursor or a replication offset is valid in only one server process.
+            # Check that this is still the same server process. A SCAN cursor or a replication offset is not
+            # valid in any other process.
             replies = await source.ask("INFO", encode_command(b"INFO", b"server"), count=1)
             [info] = expect_strings(source, replies)
             fields = parse_fields(info.decode(errors="replace"))
@@ -152,7 +158,7 @@ class KeyReader:
         return await self.connection.ask(names[0], commands, count, on_big_reply=on_big_reply)
 
     async def values(self, keys: list[bytes], slots: list[int]) -> Values:
-        """Return the values of the keys that still exist. Raises NodeFailed if any is refused."""
+        """Return the values of the keys that still exist. Raises NodeFailed if a command is rejected."""
         source = await self.connect()
         with self.origin.rewording_errors():
             replies = await self.ask(keys, ("DUMP", self.origin.expiry_command))
@@ -162,11 +168,15 @@ class KeyReader:
 
 
 def _parse_values(origin: Origin, keys: list[bytes], slots: list[int], replies: list[RawReply]) -> Values:
-    """Return the values of the keys that exist, given each key's replies to DUMP and the expiry command."""
+    """Return the values of the keys that exist.
+
+    `replies` has two entries for each key: the reply to DUMP, and then the reply to the expiry command.
+    """
     dumps = cast("list[bytes]", replies[::2])
     expiry = cast("list[int]", replies[1::2])
     values = Values(keys=keys, slots=slots, dumps=dumps, expiry=expiry)
-    # A missing key has no dump, or an expiry of -2. This test is much faster than a loop over the keys.
+    # A key that no longer exists has no dump, or has an expiry of -2. First test the whole lists for such
+    # keys, because that is much faster than a loop over the keys.
     dump_types = set(map(type, dumps))
     has_expected_types = dump_types == {bytes} and set(map(type, expiry)) == {int}
     if not has_expected_types or -2 in expiry:
@@ -182,7 +192,10 @@ def _parse_values(origin: Origin, keys: list[bytes], slots: list[int], replies: 
 
 
 class Batch(NamedTuple):
-    """Some `keys` that a `scan` has listed, with their `slots`. Each of its workers has its own `reader`."""
+    """Some `keys` that a `scan` has listed, with their `slots`.
+
+    Each worker of the scan has its own reader. `reader` belongs to the worker that handles this batch.
+    """
 
     scan: Scan
     reader: KeyReader
@@ -215,7 +228,7 @@ class Batch(NamedTuple):
         return [reply if isinstance(reply, int) else 0 for reply in replies]
 
     async def texts(self, command: str) -> list[str]:
-        """Return each key's reply to a command such as TYPE, or "" if it has none."""
+        """Return each key's reply to a command such as TYPE, or "" if the reply is not a string."""
         replies = await self.scan.ask(self, command)
         return [reply.decode(errors="replace") if isinstance(reply, bytes) else "" for reply in replies]
 
@@ -232,7 +245,7 @@ BatchHandler = Callable[[Batch], Awaitable[None]]
 
 
 def max_batch_keys(target: Views) -> int:
-    """Return how many keys a batch may have if commands for them are sent to these nodes."""
+    """Return the max keys per batch, which depends on the free memory of the `target` primaries."""
     least_free = min(free_memory(view) for view in target.primaries)
     return _LOW_MEMORY_KEYS if least_free < _LOW_MEMORY_BYTES else _MAX_KEYS
 
@@ -240,20 +253,20 @@ def max_batch_keys(target: Views) -> int:
 class BatchSize:
     """How many keys of one database fit in a batch, and how many batches may be `in_flight`.
 
-    A server reports only the memory of all databases together, and this one may use all of it. So batches
-    start small enough for that case, and grow as the keys turn out to be smaller.
+    A server reports only the total memory of all its databases. The first batches therefore assume that this
+    database uses all of that memory. Later batches get more keys if the keys turn out to be smaller.
     """
 
     def __init__(self, origin: Origin, key_count: int, max_keys: int) -> None:
-        max_average = max(1, data_size(origin.view.info) // key_count)
+        max_average_size = max(1, data_size(origin.view.info) // key_count)
         self._batch_bytes = origin.batch_bytes
         self._max_keys = min(max_keys, origin.batch_bytes // origin.average_size)
         # Start as if a full set of batches had been read, with keys of the largest possible average size.
         self._seen_bytes = _BATCHES_IN_FLIGHT * origin.batch_bytes
-        self._seen_keys = self._seen_bytes / max_average
+        self._seen_keys = self._seen_bytes / max_average_size
         room_for_big_keys = min(_BATCHES_IN_FLIGHT * _BIG_VALUE_BYTES, free_memory(origin.view) / 2)
         budget = max(self._seen_bytes, room_for_big_keys)
-        fitting_keys = int(budget / max_average)
+        fitting_keys = int(budget / max_average_size)
         self.in_flight = max(1, min(_BATCHES_IN_FLIGHT, fitting_keys))
 
     @property
@@ -263,14 +276,17 @@ class BatchSize:
         return max(1, min(self._max_keys, fitting_keys))
 
     def record(self, keys: int, size: int) -> None:
-        """Record that so many keys had `size` bytes together."""
+        """Record the number of `keys` in a batch, and their total `size` in bytes."""
         self._seen_keys += keys
-        # One outlier must not make all later batches tiny.
+        # Cap the size, so that one huge key does not make all later batches tiny.
         self._seen_bytes += min(size, _BATCHES_IN_FLIGHT * self._batch_bytes)
 
 
 class Scan:
-    """One pass over a server's selected keys. `keys` counts those in `slots`, and `skipped` the rest."""
+    """One pass over a server's selected keys.
+
+    `keys` counts the listed keys that are in `slots`. `skipped` counts the other listed keys.
+    """
 
     def __init__(self, origin: Origin) -> None:
         self.origin = origin
@@ -278,16 +294,17 @@ class Scan:
         self.keys = 0
         self.skipped = 0
         self.batch_sizes: dict[int, BatchSize] = {}
-        # A worker holds this lock while it uses the cursor, and from a big value until its batch is done.
+        # A worker holds this lock while it uses the cursor. A worker also takes the lock when it meets a big
+        # value, and then keeps the lock until its batch is done.
         self._turn = asyncio.Lock()
         # The reader of the worker that holds the lock for a big value, if any worker does.
         self._big_reader: KeyReader | None = None
 
     async def run(self, session: Session, handle: BatchHandler, max_keys: int) -> None:
-        """Call `handle` for each batch of about `max_keys` keys or fewer. Several workers do so at a time."""
+        """Call `handle` for each batch of up to about `max_keys` keys. Several workers run concurrently."""
         selection = session.selection
         match = () if selection.pattern is None else (b"MATCH", os.fsencode(selection.pattern))
-        cursors: dict[int, bytes] = {}  # the workers of a database share its cursor
+        cursor_by_database: dict[int, bytes] = {}  # the workers of a database share its cursor
 
         async def worker(database: int, batch_size: BatchSize) -> None:
             async with AsyncExitStack() as stack:
@@ -295,16 +312,17 @@ class Scan:
                 await reader.connect()
                 while True:
                     async with self._turn:
-                        is_finished = cursors.get(database) == b"0"  # SCAN both starts and ends with 0
+                        # Cursor 0 also starts a scan, but it is stored only when SCAN returns it at the end.
+                        is_finished = cursor_by_database.get(database) == b"0"
                         if is_finished or not self.slots:  # a subclass drops the slots that move away
                             return
                         source = await reader.connect()
-                        cursor = cursors.get(database) or b"0"
+                        cursor = cursor_by_database.get(database) or b"0"
                         command = encode_command(b"SCAN", cursor, b"COUNT", b"%d" % batch_size.keys, *match)
                         with self.origin.rewording_errors():
                             cursor_and_keys = await self._list_keys(source, command)
                             next_cursor, *keys = cursor_and_keys
-                        cursors[database] = next_cursor
+                        cursor_by_database[database] = next_cursor
                     batch = Batch(scan=self, reader=reader, keys=keys, slots=slots_of(keys))
                     await self._handle_batch(batch, handle)
                     took_turn_for_big_value = self._big_reader is reader  # in `_wait_for_turn`
@@ -354,8 +372,9 @@ class Scan:
     async def split_batch(self, batch: Batch) -> list[Batch]:
         """Split a batch into parts that are small enough to read in one request.
 
-        SCAN returns keys in random order, so a batch rarely has several big keys. But it returns whole
-        buckets, which may be many times the few keys that were asked for.
+        The parts are cut by the number of keys, not by their size. SCAN returns keys in random order, so a
+        batch rarely has several big keys. But SCAN returns whole hash table buckets, so a batch may have many
+        times more keys than were asked for.
         """
         keys_per_part = self.batch_sizes[batch.database].keys
         is_small_enough = len(batch.keys) < 2 * keys_per_part

@@ -28,13 +28,18 @@ _POLL_SECONDS = 0.2
 
 
 class ClusterSource:
-    """A live cluster as a source. Members that are not in its topology are reached at announced addresses."""
+    """A live cluster as a source.
+
+    If the topology does not list a member, the member is reached at the address that it announces.
+    """
 
     def __init__(self, session: LiveSession) -> None:
         self.name = session.name
         self._session = session
-        self._unreached: set[str] = set()  # node IDs
-        self.skipped = 0  # in the last pass: the keys of other nodes' slots, and those that were read before
+        self._unreached_ids: set[str] = set()
+        # How many keys the last pass skipped. A scan skips a key if the key is outside the slots that the
+        # scan reads, or if an earlier scan has already read it.
+        self.skipped = 0
 
     async def origins(self) -> list[Origin]:
         """Return the primaries. Raises unless all slots can be read."""
@@ -95,13 +100,13 @@ class ClusterSource:
     async def _scan(
         self, view: View, slots: Slots, read_keys: ScanPass, handle: BatchHandler, max_keys: int
     ) -> NodeScan:
-        """Read slots from a primary. The result's `slots` are the ones that were read completely."""
+        """Read slots from a primary. The returned scan's `slots` are the slots that were read completely."""
         session = self._session
         scan = NodeScan(session.origin(view, slots), read_keys)  # the result if the node fails at once
         try:
             with session.rewording_errors():
-                # Read INFO before the slots. INFO lists the databases that have keys, and that list holds
-                # only for slots that the node still owns afterward.
+                # Read INFO before the slots. INFO lists the databases that have keys. That list is valid only
+                # for the slots that the node still owns after INFO was read.
                 view = await session.with_info(view)
                 [nodes] = await session.fleet.ask(view.name, CLUSTER_NODES)
                 view = with_peers(session.fleet, view, cluster="", nodes=nodes)
@@ -109,12 +114,12 @@ class ClusterSource:
             scan = NodeScan(origin, read_keys)
             await session.read(scan, handle, max_keys)
         except NodeFailed as failed:
-            # Only the problems of a source have been reworded to name it.
+            # A source's problem has been reworded, which sets its `source`. A target's problem has none.
             target_has_failed = not failed.problems[0].source
             if target_has_failed:
                 raise
-            # The failure is harmless if the node has handed over these slots. It may have been stopped or
-            # restarted right afterward.
+            # Ignore the failure if the node no longer owns any of these slots. The node may have handed them
+            # over, and then been stopped or restarted.
             later = await self.look()
             if view.name in later and later[view.name].me.slots & slots:
                 raise
@@ -124,7 +129,7 @@ class ClusterSource:
 
     async def members(self) -> tuple[Views, list[Problem]]:
         """Return the members that answer, and a problem for each of the others."""
-        self._unreached.clear()
+        self._unreached_ids.clear()
         with self._session.rewording_errors():
             views, away = await self._look_at_members(self._session)
         problems = {}
@@ -140,24 +145,26 @@ class ClusterSource:
             return await look_at_shards(self._session, self._look_at_members)
 
     async def _look_at_members(self, session: Session) -> tuple[Views, dict[str, Problem]]:
-        """Return the views of the members that answer, and the other members' problems by ID."""
+        """Return the views of the members that answer, and the other members' problems by node ID."""
         views, away = await look_at_nodes(session)
         raise_problems(problem for problem in away.values() if problem.cause is Cause.CLUSTER_DISABLED)
         owner_ids = {line.id for line in views.lines if line.slots}
-        # Skip unreachable replicas. Each attempt takes seconds, and nothing is read from them.
-        unreached_replicas = self._unreached - owner_ids
+        # Do not retry replicas that were unreachable before. Each attempt takes seconds, and no keys are read
+        # from replicas.
+        unreached_replicas = self._unreached_ids - owner_ids
         skipped_ids = views.name_by_id.keys() | unreached_replicas
         first = next(node for node in session.topology.all_nodes if node.name in views)
-        known = [views[first.name], *views.values()]  # `reach_members` gets the host of the first view
+        # `reach_members` takes the first view as its seed, so that view must belong to `first.host`.
+        known = [views[first.name], *views.values()]
         reached, failures = await reach_members(session.fleet, first.host, known, skipped_ids)
-        self._unreached |= failures.keys()
+        self._unreached_ids |= failures.keys()
         tried = reached.keys() | failures.keys()
         unlisted = tried - away.keys()
         if unlisted:
             self._session.lists_all_members = False
         views = views.with_views({view.name: view for _, view in reached.values()})
         # A member that was just reached at its announced address may also be in the topology, under an
-        # address that does not work. Drop such entries.
+        # address that does not work. Drop such entries from the topology.
         dropped = set()
         if reached and views.served_slots == ALL_SLOTS:
             for node_id in away.keys() - views.outside_lines.keys():

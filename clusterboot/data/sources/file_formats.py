@@ -1,4 +1,4 @@
-"""Recognizes what people have in place of an RDB file, such as an AOF or an archive, and shows the way."""
+"""Recognizes sources that are not RDB files, such as AOFs and archives, and explains how to convert them."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from shlex import quote
 from clusterboot.base.manifest import GZIP_MAGIC
 from clusterboot.errors import Exit, Problem, refusal, warning
 
-# A format's signature and the fields of an RDB header are within this many bytes.
+# A format's signature and the fields of an RDB header are within this many bytes of a file's start.
 HEAD_BYTES = 512
 # By signature: what the file is, and the command that unpacks it.
 _PACKED = {
@@ -30,8 +30,8 @@ _COMMANDS = re.compile(
     rb"\*\d+\r\n"  # the number of words in the first command, such as *2
     rb"\$\d+\r\n"  # the length of its first word, such as $6
 )
-# Before Redis 7.0, an AOF is one file, which may begin with an RDB preamble. Since then it is a directory
-# with a base file, which has the keys as of the last rewrite, and files with the later writes.
+# Before Redis 7.0, an AOF is one file, which may begin with an RDB preamble. Since 7.0, an AOF is a
+# directory. Its base file has the keys as of the last rewrite, and further files have the later writes.
 AOF_PREAMBLE = b"\xfa\x0caof-preamble\xc0\x01"
 _AOF_BASE = b"\xfa\x08aof-base\xc0\x01"
 _AOF_PART = re.compile(
@@ -41,12 +41,13 @@ _AOF_PART = re.compile(
 )
 _DEFAULT_AOF = "appendonly.aof"
 _DEFAULT_AOF_DIRECTORY = "appendonlydir"
-# The header says when a save began. Unlike the time of the file, that does not change in a copy.
+# The `ctime` field of an RDB header says when the save began. Unlike the file's modification time, this field
+# does not change when the file is copied.
 _SAVED_AT = re.compile(rb"\xfa\x05ctime\xc2(.{4})", re.DOTALL)
 
 
 def other_format_problem(path: Path, head: bytes, *, gzipped: bool) -> Problem | None:
-    """Return the problem for a file in a known format other than RDB. `head` has its first bytes."""
+    """Return the problem for a file in a known format other than RDB. `head` is the file's start."""
     if _AOF_PART.fullmatch(path.name) and aof_name(path.parent):
         return with_aof_hint(_unreadable(path, "part of an AOF"), path.parent)
     if _COMMANDS.match(head):
@@ -66,7 +67,7 @@ def other_format_problem(path: Path, head: bytes, *, gzipped: bool) -> Problem |
 
 
 def pipe_problem(path: Path) -> Problem:
-    """Return the problem for an RDB file that comes through a pipe, which can be read only once."""
+    """Return the problem for a pipe. A pipe cannot be a source, because it can be read only once."""
     return _unreadable(path, "a pipe").with_hint("save its data to a file, and name that file as the source")
 
 
@@ -75,7 +76,7 @@ def _unreadable(path: Path, kind: str) -> Problem:
 
 
 def aof_name(directory: Path) -> str | None:
-    """Return the `appendfilename` of the AOF whose files are in a directory, or None if there is none."""
+    """Return the `appendfilename` of the AOF in a directory, or None if the directory holds no AOF."""
     with suppress(OSError):
         for path in sorted(directory.glob("*.incr.aof")):
             if part := _AOF_PART.fullmatch(path.name):
@@ -84,7 +85,7 @@ def aof_name(directory: Path) -> str | None:
 
 
 def aof_directory_refusal(directory: Path) -> Problem | None:
-    """Return a refusal if a directory is an AOF, or is a server's data directory with one."""
+    """Return a refusal if a directory is an AOF, or is a server's data directory that contains an AOF."""
     for aof in (directory, directory / _DEFAULT_AOF_DIRECTORY):
         if aof_name(aof):
             return with_aof_hint(refusal("backup-incomplete", f"{aof} holds an AOF, not a backup."), aof)
@@ -95,7 +96,7 @@ def aof_base_refusal(path: Path, head: bytes) -> Problem | None:
     """Return a refusal if an RDB file is the base of an AOF that has later writes."""
     if not _is_aof_base(path, head):
         return None
-    has_later_writes = _last_write(path.parent, "*.incr.aof*") is not None
+    has_later_writes = _last_write_time(path.parent, "*.incr.aof*") is not None
     if not has_later_writes:
         return None
     message = f"{path} is only the base of an AOF, and lacks all writes since the last rewrite."
@@ -114,7 +115,7 @@ def aof_warnings(path: Path, head: bytes) -> Iterator[Problem]:
         return
     pattern_by_aof = {_DEFAULT_AOF_DIRECTORY: f"{_DEFAULT_AOF_DIRECTORY}/*", _DEFAULT_AOF: _DEFAULT_AOF}
     for name, pattern in pattern_by_aof.items():
-        written_at = _last_write(path.parent, pattern)
+        written_at = _last_write_time(path.parent, pattern)
         if written_at is not None and int(written_at) > saved_at:  # the header has only whole seconds
             message = f"the AOF next to {path} may have later writes."
             yield with_aof_hint(warning("aof-is-newer", message), path.parent / name)
@@ -124,7 +125,7 @@ def _is_aof_base(path: Path, head: bytes) -> bool:
     return _AOF_BASE in head or _AOF_PART.fullmatch(path.name) is not None
 
 
-def _last_write(directory: Path, pattern: str) -> float | None:
+def _last_write_time(directory: Path, pattern: str) -> float | None:
     """Return when the matching files were last written, or None if they are all empty."""
     with suppress(OSError):
         statuses = [path.stat() for path in directory.glob(pattern)]
@@ -133,8 +134,11 @@ def _last_write(directory: Path, pattern: str) -> float | None:
 
 
 def with_aof_hint(problem: Problem, aof: Path, *, gzipped: bool = False) -> Problem:
-    """Return the problem with the commands that turn an AOF, a file or a directory, into an RDB file."""
-    # The server gets a copy, because it may truncate or rewrite an AOF.
+    """Return the problem with the commands that turn an AOF into an RDB file.
+
+    `aof` is either a single file or a directory.
+    """
+    # The commands start a server on a copy of the AOF, because a server may truncate or rewrite its AOF.
     name = aof_name(aof)
     if name:
         path_prefix = quote(str(aof / name))
@@ -147,7 +151,8 @@ def with_aof_hint(problem: Problem, aof: Path, *, gzipped: bool = False) -> Prob
     else:
         read = "gzip -dc" if gzipped else "cat"
         copy = f"{read} {quote(str(aof))} > aof/{_DEFAULT_AOF}"
-    # Writes to a database that the server lacks would silently go to another one.
+    # Give the server 1,024 databases. If it lacked a database that the AOF uses, the writes for that database
+    # would silently go to another database.
     server = "redis-server --dir aof --appendonly yes --databases 1024 --port 0 --unixsocket socket"
     if name and name != _DEFAULT_AOF:
         server += f" --appendfilename {quote(name)}"

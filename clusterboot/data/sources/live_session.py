@@ -1,4 +1,4 @@
-"""Connects to a live source of `restore`, and rewords its problems to distinguish it from the target."""
+"""Connects to a live source of `restore`. Rewords the source's problems, so that they name the source."""
 
 from __future__ import annotations
 
@@ -52,10 +52,11 @@ _HINTS = {
 class LiveSession(Session):
     """The session for one live source. `run` is the session of the whole restore.
 
-    `name` is the source's topology file or address. `login` has the options that log in to an address.
+    `name` is the source's topology file if `has_file` is true, and otherwise the source's address. `login`
+    has the command-line options for logging in at that address.
     """
 
-    side = "source"  # what messages call it
+    side = "source"  # the word that messages use for this server or cluster
 
     def __init__(
         self, run: Session, name: str, topology: Topology, fleet: Asker, *, has_file: bool, login: str = ""
@@ -68,10 +69,11 @@ class LiveSession(Session):
         self.lists_all_members = True
         self._has_file = has_file
         self._login = login
-        # What each server had at first: its keys, its number of flushes, and how many keys match.
-        self._first_views: dict[str, View] = {}
-        self._flushes: dict[str, int] = {}
-        self._match_counts: dict[str, int] = {}
+        # These record the first state of each server: its view, how often it had been flushed, and how many
+        # keys matched the pattern in its first scan.
+        self._first_view_by_name: dict[str, View] = {}
+        self._flush_count_by_name: dict[str, int] = {}
+        self._match_count_by_name: dict[str, int] = {}
 
     def reword(self, problem: Problem) -> Problem:
         """Return the problem, reworded to name the source and with advice that applies to it."""
@@ -86,7 +88,8 @@ class LiveSession(Session):
             needs_status = True
         file_lacks_members = self._has_file and not self.lists_all_members
         if needs_status and file_lacks_members:
-            # `status` would treat the other members as unlisted nodes, and might suggest retiring them.
+            # Ask the user to complete the file first. Otherwise `status` would treat the other members as
+            # unlisted nodes, and might suggest retiring them.
             step = f"add the other members to 'nodes' in {self.name}, at the addresses that clients use"
             problem = problem._replace(server_steps=join_steps(step, problem.server_steps or ""))
         if needs_status and not self._has_file:
@@ -95,9 +98,10 @@ class LiveSession(Session):
         return problem._replace(message=message, source=self.name)
 
     def _with_status_by_address(self, problem: Problem) -> Problem:
-        """Return the problem with a `status` command that logs in, and asks a node other than the faulty one.
+        """Return the problem with an address and the login added to its `status` command.
 
-        If `status` were given a stopped node, it would not find the cluster, and would advise starting it.
+        If possible, the address is not that of the faulty node. If `status` were given a stopped node, it
+        would not find the cluster, and would advise starting that node.
         """
         others = [name for name in (self.name, *self.views) if name != problem.node]
         member = others[0] if others else self.name
@@ -112,7 +116,7 @@ class LiveSession(Session):
                 f"check '{self._login.strip()}'; a source without a password needs no login"
             )
         # If the very first connection is closed or gets an invalid reply, the port may require TLS.
-        has_answered = bool(self._first_views)
+        has_answered = bool(self._first_view_by_name)
         is_new_address = not self._has_file and not has_answered
         if is_new_address and problem.cause in (Cause.NOT_REDIS | Cause.HUNG_UP):
             tls = "tls: {ca: ca.pem}  # add 'cert' and 'key' if it requires a client certificate"
@@ -136,9 +140,10 @@ class LiveSession(Session):
         super().warn(map(self.reword, problems))
 
     async def away_problems(self) -> list[Problem]:
-        """Return the problems of nodes that do not answer, but only those that may be temporary.
+        """Return the problems of the nodes that do not answer, but only the problems that may be temporary.
 
-        The other problems are left out because a standalone server always rejects CLUSTER INFO.
+        The check sends CLUSTER INFO, which a standalone server always rejects. Without the filter, a healthy
+        standalone server would be reported.
         """
         problems = await super().away_problems()
         return [problem for problem in problems if problem.cause in Cause.MAY_CLEAR]
@@ -151,17 +156,17 @@ class LiveSession(Session):
         view = replace(view, info=info, databases=databases)
         if info.get("loading") == "1":
             raise_problems([loading_problem(view.name)])
-        first = self._first_views.setdefault(view.name, view)
+        first = self._first_view_by_name.setdefault(view.name, view)
         if first.run_id != view.run_id:
             raise_problems([restart_problem(view.name)])
-        if view.peers and not first.peers:  # it has turned out to be a cluster node
-            self._first_views[view.name] = view
-        if view.name not in self._flushes:
-            self._flushes |= await count_flushes(self.fleet, [view])
+        if view.peers and not first.peers:  # the first view lacked CLUSTER NODES, so replace it
+            self._first_view_by_name[view.name] = view
+        if view.name not in self._flush_count_by_name:
+            self._flush_count_by_name |= await count_flushes(self.fleet, [view])
         return view
 
     def origin(self, view: View, slots: Slots) -> Origin:
-        """Return the Origin for the source server that holds these slots. Its INFO must be fresh."""
+        """Return the Origin for the source server that holds these slots. The view's INFO must be fresh."""
         microseconds = to_int(view.info.get("server_time_usec", ""))
         clock_offset = 0.0  # if the server does not report its time
         if microseconds:
@@ -189,25 +194,31 @@ class LiveSession(Session):
             self.warn([warning("source-evicts", message, before.name, hint=hint)])
 
     async def _check_count(self, scan: Scan, after: View) -> None:
-        """Warn if a scan listed far fewer keys than the server had at first. Raise if it was flushed."""
+        """Warn if a scan listed far fewer keys than the server had at first.
+
+        If the server has also been flushed, raise NodeFailed instead of warning.
+        """
         name = after.name
-        before = self._first_views[name]
+        before = self._first_view_by_name[name]
         is_cluster_node = bool(before.peers)
         if is_cluster_node:
             has_read_all_slots = scan.slots == set(before.me.slots)
             if not has_read_all_slots or _counts_other_slots(before):
                 return  # the two counts are for different slots
         flushes = await count_flushes(self.fleet, [after])
-        flushed = flushes[name] > self._flushes[name]
+        flushed = flushes[name] > self._flush_count_by_name[name]
         had = sum(self.selection.databases(before).values())
         listed = scan.keys + scan.skipped
-        if self.selection.pattern is not None:  # INFO also counts the keys that do not match
+        if self.selection.pattern is not None:
+            # INFO counts all keys, but the scan lists only the keys that match. So compare either two counts
+            # from INFO, or this scan with the first scan.
             if flushed:
                 listed = sum(self.selection.databases(after).values())
-            else:  # only the first scan says how many keys match
-                had = self._match_counts.setdefault(name, listed)
+            else:
+                had = self._match_count_by_name.setdefault(name, listed)
         explained = increase(before, after, *EXPIRY_COUNTERS, "evicted_keys")
-        # A replica counts no expired keys, because its primary deletes them.
+        # A replica's counters do not include expired keys, because its primary deletes those keys. So assume
+        # that every key with a TTL may have expired.
         if before.info.get("role") == "slave" and not flushed:
             explained += expiring_keys(before)
         missing = had - listed
@@ -228,12 +239,15 @@ class LiveSession(Session):
             extra_databases = [number for number in self.selection.databases(origin.view) if number != 0]
             if extra_databases:
                 selects += [(name, ("SELECT", str(number))) for number in extra_databases]
-                selects.append((name, ("SELECT", "0")))  # these really run, so go back afterward
+                selects.append((name, ("SELECT", "0")))  # the probes really run, so return to database 0
         raise_problems(await missing_permissions(self.fleet, needed, extra_probes=selects))
 
 
 class WatchedSession(LiveSession):
-    """The session for either `side` of a comparison or a migration, which notice missing keys themselves."""
+    """The session for either `side` of a comparison or a migration.
+
+    It does not check key counts after a scan, because `compare` and `migrate` notice missing keys themselves.
+    """
 
     def _with_source_hint(self, problem: Problem) -> Problem:
         sides = [side for side in self.run.sources if isinstance(side, LiveSession)]
@@ -254,6 +268,9 @@ class WatchedSession(LiveSession):
 
 
 def _counts_other_slots(view: View) -> bool:
-    """Return whether a node's key count includes slots that are arriving, or that it is still deleting."""
+    """Return whether a node's key count may include keys in slots that the node does not own.
+
+    Such keys are either arriving in a move, or the node is still deleting them after a move.
+    """
     trimming = view.cluster.get("cluster_slot_migration_active_trim_running", "0") != "0"
     return trimming or bool(view.in_atomic_move) or view.me.has_open_slots

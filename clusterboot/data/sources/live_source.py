@@ -1,4 +1,4 @@
-"""Detects whether a live source of `restore` is a cluster, and reads it if it is a standalone server."""
+"""Detects whether a live source of `restore` is a cluster or a standalone server, and reads the latter."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ async def live_source(session: LiveSession) -> ServerSource | ClusterSource:
 class ServerSource:
     """A standalone server, which may be a replica."""
 
-    skipped = 0  # it serves all its keys
+    skipped = 0  # no key is skipped, because a standalone server serves all its keys
 
     def __init__(self, session: LiveSession, view: View) -> None:
         self.name = session.name
@@ -73,7 +73,7 @@ class ServerSource:
         problems: list[Problem] = []
         server = self._view.name
         names = [server]
-        for name in names:  # it grows, because a replica may have replicas
+        for name in names:  # the loop appends to `names`, because a replica may have replicas
             try:
                 [reply] = await ask_or_raise(session.fleet, name, ("INFO",))
             except NodeFailed as failed:
@@ -108,7 +108,10 @@ class ServerSource:
 
 
 def as_cluster_node(view: View, *, as_owner: bool = False) -> View:
-    """Return a standalone server's view as that of a cluster node, which owns all slots or is a replica."""
+    """Return a standalone server's view as if the server were a cluster node.
+
+    A primary owns all slots, and a replica owns none. With `as_owner`, even a replica is shown as a primary.
+    """
     owns_slots = as_owner or view.info.get("role") == "master"
     role = "master" if owns_slots else "slave"
     line = Peer(
@@ -131,7 +134,10 @@ def _replicates(view: View, server: View) -> bool:
 
 
 def _replica_addresses(info: Mapping[str, str], host: str) -> Iterator[Endpoint]:
-    """Yield the replicas in the INFO of a server on `host`. Tools that only read its writes have port 0."""
+    """Yield the addresses of the replicas that a server lists in its INFO. The server runs on `host`.
+
+    Entries with port 0 are skipped. They belong to tools that only read the server's writes.
+    """
     for field, value in info.items():
         if not field.startswith("slave"):
             continue

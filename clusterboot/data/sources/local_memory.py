@@ -14,13 +14,16 @@ from clusterboot.data.sources.rdb_files import RdbFile
 from clusterboot.errors import Problem, refusal
 
 _ROOT = Path("/")
-# Once loaded, the keys use at least this many times the size of the RDB file in memory.
+# Loading an RDB file takes at least this many bytes of memory for each byte of the file.
 _MEMORY_PER_FILE_BYTE = 1.5
-# A key needs this many times the size of its dump: once in clusterboot, and once in a local server's reply.
+# Copying a key takes this many bytes of memory for each byte of its dump. The dump is held once in
+# clusterboot, and once in a local server's reply.
 MEMORY_PER_DUMP_BYTE = 2
-# A cgroup's usage includes cached files, which the kernel drops when it needs the memory.
+# A cgroup's usage includes cached files. They count as free memory here, because the kernel drops them when
+# it needs the memory.
 _CACHED_FILES = re.compile(r"^(?:in)?active_file (\d+)", re.MULTILINE)
-# The files with a limit and with the usage that counts toward it, in cgroup v2 and v1.
+# Each pair names the file with a limit, and the file with the usage that counts toward that limit. The first
+# two pairs are for cgroup v2, and the last is for v1.
 _CGROUP_FILES = (
     ("memory.max", "memory.current"),
     ("memory.high", "memory.current"),
@@ -48,7 +51,10 @@ def _refusal(subject: str, needed: float, available: int | None) -> Problem | No
 
 
 def spare_memory() -> int | None:
-    """Return the bytes that are free, both on this machine and in our container or service, if known."""
+    """Return how many more bytes of memory this process can use, or None if that is unknown.
+
+    Unlike `_available`, this also respects the cgroup limits of a container or a service.
+    """
     available = _available()
     if available is None:
         return None
@@ -69,7 +75,8 @@ def _free_in_cgroups() -> Iterator[int]:
         # A line looks like "4:memory:/path". In cgroup v2, the controller is empty.
         _, _, controller_and_path = line.partition(":")
         controller, _, path = controller_and_path.partition(":/")
-        # The limits of all parents apply too, and a container may see its own group as the root.
+        # Check the group and all its parents up to the root. The parents' limits apply too, and a container
+        # may see its own group as the root.
         for group in (Path(path), *Path(path).parents):
             directory = _ROOT / "sys/fs/cgroup" / controller / group
             for limit_file, usage_file in _CGROUP_FILES:

@@ -19,7 +19,8 @@ from clusterboot.data.sources.batches import Batch, BatchHandler, Origin, Scan, 
 from clusterboot.wire.raw import RawConnection, RawReply, encode_command, encode_per_key
 from clusterboot.wire.replies import Rejected, raise_errors
 
-# How many keys with hash tags are read per batch if the user may not run MEMORY USAGE.
+# A batch with hash tags is split by key size. If the user may not run MEMORY USAGE, the sizes are unknown,
+# and each part gets about this many keys.
 _UNMEASURED_KEYS = 20
 _REDIRECT_ERRORS = ("MOVED ", "ASK ", "TRYAGAIN ", "CLUSTERDOWN Hash slot not served")
 _CLUSTER_NODES = encode_command(b"CLUSTER", b"NODES")
@@ -28,14 +29,17 @@ _FIELDS_BEFORE_EPOCH = 6
 
 
 class ScanPass:
-    """One pass over the cluster. `hashes` identifies the keys that were read before their slots moved."""
+    """One pass over the cluster.
+
+    `hashes` has the `hash` of each key that was read before its slot moved. Later scans skip these keys.
+    """
 
     def __init__(self) -> None:
         self.hashes: defaultdict[tuple[int, int], set[int]] = defaultdict(set)  # by database and slot
 
 
 class _DoneKeys(NamedTuple):
-    """The slot and the hash of each finished key. Arrays need only ten bytes per key."""
+    """The slot and the hash of each key that has been handled. Arrays need only ten bytes per key."""
 
     slots: array[int]
     hashes: array[int]
@@ -47,7 +51,7 @@ def stable_slots(view: View) -> Slots:
 
 
 def _own_line(nodes: bytes) -> bytes:
-    """Return a node's own line in its reply to CLUSTER NODES, without splitting all the others."""
+    """Return the "myself" line of a CLUSTER NODES reply, without splitting the whole reply into lines."""
     flags_start = nodes.find(b" myself,")
     if flags_start == -1:  # no line is marked, so take the first
         line_start = 0
@@ -59,18 +63,21 @@ def _own_line(nodes: bytes) -> bytes:
 
 
 class NodeScan(Scan):
-    """One scan of a primary. It removes slots that move from `slots`, and skips keys already read."""
+    """One scan of a primary.
+
+    If a slot moves, the scan removes it from `slots`. The scan skips the keys that an earlier scan has read.
+    """
 
     def __init__(self, origin: Origin, read_keys: ScanPass) -> None:
         super().__init__(origin)
         self._read_keys = read_keys
         self._last_epoch_and_slots = b""  # empty until the first reply
-        self._finished_batches = 0  # with --match, most batches have no keys
-        self._redirected: set[tuple[int, int]] = set()  # the database and the hash of each key
-        self._done: dict[int, _DoneKeys] = {}  # by database
+        self._finished_batches = 0  # this shows progress with --match, when most batches have no keys
+        self._redirected: set[tuple[int, int]] = set()  # (database, hash) of each redirected key
+        self._done_by_database: dict[int, _DoneKeys] = {}
 
     async def _list_keys(self, source: RawConnection, command: bytes) -> list[bytes]:
-        # Send both commands in one packet, so that a slot cannot leave and come back between them.
+        # Send SCAN and CLUSTER NODES in one packet, so that a slot cannot leave and come back between them.
         replies = await source.ask("SCAN", command + _CLUSTER_NODES, count=2)
         *listed, nodes = expect_strings(source, replies)
         line = _own_line(nodes)
@@ -88,9 +95,9 @@ class NodeScan(Scan):
     async def _handle_batch(self, batch: Batch, handle: BatchHandler) -> None:
         async def handle_and_record(wanted: Batch) -> None:
             await handle(wanted)
-            if wanted.database not in self._done:
-                self._done[wanted.database] = _DoneKeys(slots=array("H"), hashes=array("q"))
-            done = self._done[wanted.database]
+            if wanted.database not in self._done_by_database:
+                self._done_by_database[wanted.database] = _DoneKeys(slots=array("H"), hashes=array("q"))
+            done = self._done_by_database[wanted.database]
             done.slots.extend(wanted.slots)
             done.hashes.extend(map(hash, wanted.keys))
 
@@ -107,7 +114,8 @@ class NodeScan(Scan):
     async def split_batch(self, batch: Batch) -> list[Batch]:
         """Split a batch by size if its keys have hash tags.
 
-        A cluster node lists keys slot by slot, so such a batch may consist entirely of big keys.
+        A cluster node lists keys slot by slot, and keys with the same hash tag share a slot. So a batch with
+        hash tags may consist entirely of big keys.
         """
         if b"{" not in b"".join(batch.keys):
             return await super().split_batch(batch)
@@ -125,8 +133,8 @@ class NodeScan(Scan):
         return parts
 
     def _note_progress(self, session: Session) -> None:
-        # Count only keys beyond what earlier scans of the same slots reached. Otherwise slots that keep
-        # moving back and forth would keep the run from ever timing out.
+        # This scan counts as progress only once it gets further than the earlier scans of the same slots.
+        # Otherwise the run would never time out if slots kept moving back and forth.
         scan_identity = (self._read_keys, self.origin.view.name, self.origin.slots)
         self._finished_batches += 1
         listed_count = self.keys + self.skipped
@@ -145,12 +153,12 @@ class NodeScan(Scan):
                 raise_errors(node, reply)
 
     def record_read_keys(self) -> None:
-        """Record which keys were already read in the slots that moved, so that the next scan skips them."""
+        """For each slot that moved, record the keys that this scan has read. Later scans skip those keys."""
         self.keys -= len(self._redirected)  # these keys were counted, but not read
         dropped = set(self.origin.slots) - self.slots
         if not dropped:
             return
-        for database, done in self._done.items():
+        for database, done in self._done_by_database.items():
             for slot, key_hash in zip(done.slots, done.hashes, strict=True):
                 if slot in dropped and (database, key_hash) not in self._redirected:
                     self._read_keys.hashes[database, slot].add(key_hash)

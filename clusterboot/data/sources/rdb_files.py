@@ -25,8 +25,9 @@ from clusterboot.errors import Problem, Refused, UsageError, raise_problems, ref
 
 _MAX_MANIFEST_BYTES = 16 * 2**20
 _CHUNK_BYTES = 4 * 2**20
-# An RDB file ends with 0xFF and, since format 5, a checksum. 'redis-cli --rdb -' cannot truncate a pipe,
-# so it leaves the end mark of a diskless sync there too. Servers ignore that, as they do an added newline.
+# An RDB file ends with 0xFF and, since format 5, a checksum. The end mark of a diskless sync may follow:
+# 'redis-cli --rdb -' writes to a pipe, so it cannot cut that mark off. An added newline may follow too.
+# Servers ignore both the mark and the newline.
 _ENDING = re.compile(
     rb"\xff"
     rb".{8}"  # the checksum
@@ -49,7 +50,8 @@ RECOPY_HINT = "copy the backup here again, or use another backup"
 class RdbFile(NamedTuple):
     """An RDB file. `format` is its RDB version, and `shard` is its manifest entry, if it has one.
 
-    `head` has the first bytes of its RDB data. `size` is its size on disk, even if it is `gzipped`.
+    `head` has the first bytes of the unpacked data. `size` is the size on disk, so for a `gzipped` file it is
+    the compressed size.
     """
 
     path: Path
@@ -139,7 +141,10 @@ def _refuse_directory(directory: Path) -> NoReturn:
 
 
 def _creation_time(backup: Path) -> str:
-    """Return when a backup began, or "" if that is unknown. File times change when a backup is copied."""
+    """Return when a backup began, or "" if that is unknown.
+
+    The time comes from the manifest, because file times change when a backup is copied.
+    """
     with suppress(UsageError, LookupError, TypeError, RecursionError):
         with _open_regular_file(backup / MANIFEST_FILE) as stream:
             fields = json.loads(stream.read(_MAX_MANIFEST_BYTES))
@@ -148,14 +153,14 @@ def _creation_time(backup: Path) -> str:
 
 
 def backup_senders(directory: Path) -> set[str]:
-    """Return the nodes that sent a backup's files, or none if the directory has no readable manifest."""
+    """Return the nodes that sent a backup's files, or an empty set if it has no readable manifest."""
     with suppress(UsageError, Refused):
         return {shard.node for shard in _read_manifest(directory / MANIFEST_FILE)}
     return set()
 
 
 def with_partial_hint(problem: Problem, files: Sequence[RdbFile]) -> Problem:
-    """Add a remark to the problem about one file, explaining how to restore only the other `files`."""
+    """Return one file's problem, with a remark that explains how to restore only the other `files`."""
     if not files:
         return problem
     paths = shlex.join(str(file.path) for file in files)
@@ -163,7 +168,7 @@ def with_partial_hint(problem: Problem, files: Sequence[RdbFile]) -> Problem:
 
 
 def _manifest_entry(path: Path) -> Shard | None:
-    """Return the manifest entry for a file that was passed on its own, if a manifest next to it lists it."""
+    """Return a file's entry in the manifest of the same directory, or None if there is no such entry."""
     manifest_path = path.parent / MANIFEST_FILE
     if not os.path.isfile(manifest_path):  # noqa: PTH113 - as in `rdb_files`
         return None
@@ -222,19 +227,20 @@ def _rdb_file(path: Path, shard: Shard | None) -> RdbFile:
         gzipped=packed,
     )
     raise_problems([file_formats.aof_base_refusal(path, head)])  # only for an AOF base with later writes
-    if not (shard or packed):  # `read_verified` checks the other files
+    if not (shard or packed):  # `read_verified` checks gzip files and files with a manifest entry
         _check_ending(file, tail)
     return file
 
 
 def _check_ending(file: RdbFile, tail: bytes) -> None:
-    """Raise Refused unless a file, whose last bytes are `tail`, ends where its RDB data ends."""
+    """Raise Refused unless a file ends where its RDB data ends. `tail` has the file's last bytes."""
     ends_without_checksum = file.format < _CHECKSUM_SINCE and tail.endswith(b"\xff")
     complete = _ENDING.search(tail) is not None or ends_without_checksum
-    # A server would load only the RDB part of an AOF, and miss the commands that follow it.
+    # Refuse an AOF, because a server would load only its RDB part and miss the commands that follow.
     has_aof_preamble = file_formats.AOF_PREAMBLE in file.head
     ends_like_a_command = tail.endswith(b"\r\n")
-    # It takes two of three signs: the preamble, a command at the end, and no RDB ending.
+    # The file counts as an AOF if two of these hold: it has the preamble, it ends like a command, and it
+    # lacks an RDB ending.
     if has_aof_preamble:
         is_aof = ends_like_a_command or not complete
     else:
@@ -265,7 +271,10 @@ def read_verified(file: RdbFile) -> Iterator[bytes]:
 
 
 def _refuse_joined_files(path: Path, data: bytes) -> None:
-    """Raise Refused if another file follows the end of one in `data`. A server would load only the first."""
+    """Raise Refused if `data` has the end of one RDB file, directly followed by the header of another.
+
+    A server would load only the first of the joined files.
+    """
     for pattern in _HEADERS:
         for header in pattern.finditer(data):
             tail_start = max(0, header.start() - _TAIL_BYTES)
@@ -277,8 +286,8 @@ def _refuse_joined_files(path: Path, data: bytes) -> None:
 def verify_checksum(file: RdbFile) -> Iterator[int]:
     """Compare a file with the checksum in its manifest, yielding the size of each chunk as it is read.
 
-    Raises Refused if they differ. Without a manifest, only the server checks the checksum inside the file.
-    A gzip file is checked when it is unpacked.
+    Raises Refused if the file does not match. A file without a manifest has only its built-in RDB checksum,
+    which is left for the server to check. A gzip file is skipped here, and checked when it is unpacked.
     """
     if file.gzipped:
         return

@@ -46,12 +46,12 @@ databases 1024
 """
 # A socket path is limited to 103 bytes on macOS, and to 107 on Linux.
 _MAX_PATH_BYTES = 103
-# The more often a loading server is polled, the closer `max_key_bytes` is to the truth.
+# Poll a loading server often, because more samples give `max_key_bytes` a tighter bound.
 _POLL_SECONDS = 0.01
 # Seconds to wait for the guardian to report that a server has exited.
 _EXIT_SECONDS = 1.0
 # Matches the counts in log lines such as "… keys loaded: 7, keys expired: 2, all fields expired hashes: 1."
-# They are read from the log because INFO lacks some of them.
+# The counts are read from the log, because INFO lacks some of them.
 _LOG_KEY_COUNTS = re.compile(r"(?:keys loaded|keys expired|keys skipped|expired hashes): (\d+)")
 _LOG_LOADED = "DB loaded from disk"
 _LOG_DAMAGE = re.compile(
@@ -59,8 +59,8 @@ _LOG_DAMAGE = re.compile(
 )
 _LOG_FOREIGN_TYPE = re.compile(r"(?i)foreign type|unknown (RDB encoding )?type")
 _LOG_NO_MODULE = re.compile(r"(?i)The RDB file contains .*module.*")
-# Files stay loaded together only within this share of the free memory. The rest is left to other processes,
-# which may include the target's primaries and replicas.
+# Several files stay loaded at once only if they fit in this share of the free memory. The rest is left to
+# other processes, which may include the target's primaries and replicas.
 _MEMORY_SHARE = 0.2
 # Max servers that run at one time.
 _MAX_SERVERS = 32
@@ -91,25 +91,29 @@ class LoadedFile(NamedTuple):
 
 
 def max_key_bytes(samples: Iterable[tuple[int, int]]) -> int:
-    """Return a size that no key exceeds, given a server's key count and data bytes while it loaded a file.
+    """Return an upper bound on the size of the biggest key in a file.
 
-    The last sample is from after the load. Keys load one by one, so the key after the first N is built
-    between the last sample with fewer than N keys and the first with more. It cannot be larger than the
-    growth between the two. Fewer samples only make the result larger.
+    Each sample has a server's key count and its data size in bytes. The samples were taken while the server
+    loaded the file, except that the last sample is from after the load.
+
+    Keys load one by one. So the server builds key N+1 after the last sample with fewer than N keys, and
+    before the first sample with more than N keys. That key cannot be larger than the growth in size between
+    those two samples. Fewer samples only make the bound larger.
     """
     growth = 0
-    start = 0  # the lowest size since just before the key that is being built
+    base_size = 0  # the lowest size since just before the server began to build the current key
     last_keys = 0
     last_size = 0
     for keys, size in samples:
-        growth = max(growth, size - start)
-        start = min(start, size)
+        growth = max(growth, size - base_size)
+        base_size = min(base_size, size)
         if keys > last_keys:  # the next key may have begun right after the previous sample
             growth = max(growth, size - last_size)
-            start = min(last_size, size)
+            base_size = min(last_size, size)
         last_keys = keys
         last_size = size
-    # A sample may include a buffer or an expired key, which hides that much growth once it is freed.
+    # Double the result as a margin. A sample may include a buffer or an expired key. When the server frees
+    # that memory, the drop hides the same amount of growth.
     return 2 * growth
 
 
@@ -156,7 +160,8 @@ class RdbServer:
                 fields = parse_fields(reply)
                 info, databases = parse_info(reply)
                 self.used_memory = to_int(fields.get("used_memory", ""))
-                # The overhead has the table of all keys, which is allocated in one piece, like a big key.
+                # Subtract the overhead, because it includes the hash table of all keys. That table is
+                # allocated in one piece, so it would look like a big key.
                 data_bytes = self.used_memory - to_int(fields.get("used_memory_overhead", ""))
                 keys_so_far = sum(databases.values())
                 samples.append((keys_so_far, data_bytes))
@@ -185,7 +190,7 @@ class RdbServer:
             self._directory.mkdir(mode=0o700)
             (self._directory / CONFIG).write_text(_CONFIGURATION + settings)
             if not self._file.gzipped:
-                # Resolve the path, because /dev/stdin means another file to the server.
+                # Resolve the path, because a path such as /dev/stdin names a different file in the server.
                 (self._directory / _RDB).symlink_to(self._file.path.resolve())
                 return
             with (self._directory / _RDB).open("wb") as unpacked:
@@ -275,7 +280,7 @@ class RdbServers:
         self.running: dict[RdbFile, RdbServer] = {}
 
     async def preload(self, files: Sequence[RdbFile]) -> None:
-        """Load all files in parallel if they easily fit in memory, so that none has to be loaded twice."""
+        """Load all files in parallel if they easily fit in memory, so that no file is loaded twice."""
         spare = spare_memory()
         if spare is None:
             return
@@ -295,10 +300,11 @@ class RdbServers:
         try:
             await run_all(worker() for _ in range(_MAX_LOADING))
         except (_OverBudget, UsageError):
-            await self.stop()  # one server at a time may still work, and reports its error if not
+            # Loading one file at a time may still work. If it does not, `load` raises the error later.
+            await self.stop()
 
     async def load(self, file: RdbFile) -> LoadedFile:
-        """Return a loaded file. If it is not loaded yet, it takes the place of the previous one."""
+        """Return a loaded file. If the file is not loaded yet, stop all running servers and then load it."""
         server = self.running.get(file)
         if server and server.loaded:
             return server.loaded
@@ -312,7 +318,8 @@ class RdbServers:
 
         def note_progress_and_check_budget(loaded_bytes: int) -> None:
             self._deadline.note_progress(loaded_bytes, key=server)
-            # Keys may need more memory here than where they were saved, because settings decide the encoding.
+            # Check the real memory use too. Keys may need more memory here than on the server that saved
+            # them, because a server's settings decide how it encodes values.
             if sum(other.used_memory for other in self.running.values()) > budget:
                 raise _OverBudget
 
@@ -325,7 +332,7 @@ class RdbServers:
 
 
 def _raise_oom_score(pid: int) -> None:
-    """Make Linux kill this process first if memory runs out, rather than a cluster node on this machine."""
+    """Make Linux kill process `pid` first if memory runs out, rather than a cluster node on this machine."""
     with suppress(OSError):
         Path(f"/proc/{pid}/oom_score_adj").write_text("1000")
 
@@ -334,7 +341,10 @@ def _raise_oom_score(pid: int) -> None:
 async def rdb_servers(
     loader: Loader, deadline: Deadline, on_exchange: OnExchange | None
 ) -> AsyncIterator[RdbServers]:
-    """Yield the servers, with no file loaded. If the block fails because one has exited, explain the exit."""
+    """Yield the servers, with no file loaded yet.
+
+    If the block fails because a server has exited, raise an error that explains why the server exited.
+    """
     with ExitStack() as stack:
         servers = RdbServers(loader, deadline, on_exchange, stack)
         try:
