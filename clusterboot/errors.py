@@ -17,8 +17,8 @@ from clusterboot.base.causes import CAUSE_BY_CODE, Cause
 class Exit(IntEnum):
     """The exit statuses of all commands except `run`, which returns the status of the user's command.
 
-    MISSING is not a failure. With it, `up --dry-run --exit-code` and `status --strict` report work to do,
-    and `compare` reports differences.
+    MISSING is not a failure. `up --dry-run --exit-code` and `status --strict` exit with it if there is work
+    to do. `compare` exits with it if there are differences.
     """
 
     DONE = 0
@@ -41,40 +41,44 @@ RESUME_HINT = "continue with:"
 
 
 class Kind(Enum):
-    """Problems that a run or the output handles specially, besides showing them."""
+    """Marks the problems that a run or the output treats specially, in addition to showing them."""
 
     OTHER = auto()
     FAILOVER = auto()
     # Only `up --rebalance` fixes this problem.
     NEEDS_REBALANCE = auto()
-    # Clients cannot reach some keys. Both `up --rebalance` and `roll` save them.
+    # Clients cannot reach some keys. Both `up --rebalance` and `roll` rescue those keys.
     KEYS_UNSERVED = auto()
-    # The hint of a backup or restore leaves the next step to `status`.
+    # A backup or restore found this problem. The hint tells the user to run `status` for the next step.
     FOR_STATUS = auto()
-    # The nodes of a backup or restore are all fresh.
+    # A backup or restore found only fresh nodes. Each knows only itself, and has no slots or keys.
     NEVER_FORMED = auto()
     # Another run left settings lowered, so `up` has work to do even if no step is missing.
     SETTINGS_LOWERED = auto()
+    # The load is unknown, so a dry run cannot tell whether slots would move.
     LOAD_UNKNOWN = auto()
     # This is reported immediately, because a later poll would not detect it again.
     KEYS_AT_RISK = auto()
     # A node's memory is full. That does not keep nodes from joining, moving slots or restarting.
     MEMORY_FULL = auto()
-    # A primary has no slots. The warning is dropped if the run is about to give it some.
+    # A primary has no slots. The warning is dropped if the run is about to give that primary slots.
     NO_SLOTS = auto()
-    # There are too few primaries for a failover. A run that causes this has its own warning.
+    # There are too few primaries for a failover. If the run itself causes this, only the run's own warning
+    # about it is shown.
     FEW_PRIMARIES = auto()
     # A replica's settings or version prevent it from starting to sync with its primary.
     CANNOT_SYNC = auto()
-    # A member that is not in the topology, whether it is running or lost.
+    # A member is not in the topology. The member may be running or lost.
     UNLISTED_MEMBER = auto()
     # The problem's commands release full syncs that the user has put on hold.
     RELEASES_HOLD = auto()
     # `up --spawn` could start the server that is not running.
     SPAWNABLE = auto()
-    # A check was skipped, because the node does not allow its command. `status --strict` ignores that.
+    # A check was skipped, because the node does not allow the check's command. `status --strict` ignores
+    # such problems.
     NOT_PERMITTED = auto()
-    # Separate nodes have keys in the same slots. The advice says itself what a merge may bring back.
+    # Separate nodes have keys in the same slots. The advice already says what a merge may bring back,
+    # so no further caution is added.
     OVERLAPPING_KEYS = auto()
     SETSLOT_REFUSED = auto()
     SETSLOT_AT_REPLICA = auto()
@@ -88,12 +92,15 @@ class Kind(Enum):
 
 
 class Urgency(IntEnum):
-    """The display order. The first problem tells the user what to do, so its advice must never lose a key."""
+    """The order in which problems are shown.
+
+    The first problem tells the user what to do, so following its advice must never lose a key.
+    """
 
     KEYS_IN_DANGER = 0
     # Two servers share an ID, or a node's ID has changed. Any change made now may be undone.
     CLONE = 1
-    # `up` cannot make progress until the operator starts a server or releases full syncs that are on hold.
+    # `up` cannot make progress until the operator either starts a server or releases held full syncs.
     SERVER_STEP = 2
     REFUSAL = 3
     CAUSE = 4
@@ -103,7 +110,7 @@ class Urgency(IntEnum):
 
 
 class Lasting(Enum):
-    """How long a problem lasts without intervention, which decides whether waiting makes sense."""
+    """How long a problem lasts without intervention. This decides whether a run waits for it to clear."""
 
     # It is known to be temporary, like a sync or a failover that is in progress.
     TRANSIENT = auto()
@@ -111,9 +118,10 @@ class Lasting(Enum):
     MAY_CLEAR = auto()
     # Only `up` corrects it.
     UNTIL_UP = auto()
-    # Network rules for new containers may take effect a few seconds after the containers start.
+    # It is probably permanent, but a run waits a while to be sure. For example, the network rules for new
+    # containers may take effect a few seconds after the containers start.
     NETWORK = auto()
-    # Settings do not change on their own, and a full disk stays full.
+    # It stays until the operator fixes it. Settings do not change on their own, and a full disk stays full.
     UNTIL_FIXED = auto()
     # Keys may be lost, so a run does not wait at all.
     RISKS_KEYS = auto()
@@ -147,31 +155,35 @@ class Problem(NamedTuple):
         code         a stable identifier for scripts
         message      one statement that names the node
         node, peer   names from the topology, or addresses for nodes without a name
-        location     where it is, if it is in a topology file
+        location     the position of the problem, if the problem is in a topology file
 
     What to do about it, in the order shown:
-        server_steps steps that the operator must first take on a server or verify, one per line (see
-                     `join_steps`). They are not part of the hint
-        hint         the next step. A caller that knows more never edits it, but either adds remarks
-                     (`with_remarks`) or replaces it (`with_hint`)
+        server_steps what the operator must first do on a server, or must first verify. There is one step per
+                     line (see `join_steps`). These steps are not part of the hint
+        hint         the next step. A caller that knows more never edits the hint's text. The caller either
+                     adds remarks (`with_remarks`) or replaces the whole hint (`with_hint`)
         remarks      additions to the hint
         extra_lines  further lines that are not meant for scripts, such as a redis-cli line or more steps
         commands     shell lines that carry out the hint, in order. TOPOLOGY stands for the topology file
 
     `retire` holds the node IDs to add under 'retire' in the topology. If the problem concerns a live source
-    of `restore`, `source` holds its name, which the advice shows in place of TOPOLOGY.
+    of `restore`, `source` holds the name of that source. The advice then shows that name in place of
+    TOPOLOGY.
 
-    `option_message` replaces a message that names keys of a topology file, for a user who has given options
-    instead. `restore_options` go on the `restore` line that `Kind.NEEDS_RESTORE` suggests.
+    A `message` may refer to the keys of a topology file. If the user has given command-line options instead
+    of a file, `option_message` is shown in its place.
+
+    A problem of `Kind.NEEDS_RESTORE` suggests a `restore` command. `restore_options` are added to that
+    command.
 
     How it is handled:
         exit         the exit status for this problem alone
         kind         any special handling by a run
         urgency      the display order
         lasting      how long it persists
-        hides        the less urgent problems to hide: by code, by exit status, or by (code, node) for one
-                     node. The default is `state-fail`, because a cluster that is down is only a consequence
-                     of whatever else is wrong
+        hides        the less urgent problems that this problem hides. Each entry is a code, an exit status,
+                     or a pair of a code and a node. The default is `state-fail`, because a cluster that is
+                     down is only a consequence of whatever else is wrong
     """
 
     code: str
@@ -238,7 +250,7 @@ class Problem(NamedTuple):
 
     @property
     def unmentioned_commands(self) -> tuple[str, ...]:
-        """The commands that the advice does not mention, which are shown below it."""
+        """The commands that the advice does not mention. They are shown below the advice."""
         return tuple(command for command in self.commands if command not in self.advice)
 
     def suggests(self, command: str) -> bool:
@@ -277,10 +289,11 @@ class Problem(NamedTuple):
         return self._replace(server_steps=self.hint, hint=None)
 
     def with_resume_command(self, command: str) -> Problem:
-        """Return the problem with advice on resuming a run that stopped halfway, by running `command`."""
+        """Return the problem with the advice to run `command`, which resumes a run that stopped halfway."""
         if self.exit in SIGNAL_EXITS or not self.advice:
             return self.with_hint(RESUME_HINT, extra_lines=(command,))
-        # The hint's own commands may save keys, so the resume command must not push them away from the hint.
+        # If the hint is followed by its own lines or commands, add nothing. Those commands may rescue keys,
+        # so they must stay directly below the hint.
         if self.extra_lines or self.unmentioned_commands:
             return self
         with_remark = self.with_remarks(f"then {RESUME_HINT}")
@@ -315,7 +328,8 @@ node_problem = partial(Problem, exit=Exit.NODE)
 class ClusterbootError(Exception):
     """Makes a command fail. It holds the problems that were found together, in order.
 
-    A run of `up` adds its `warnings`, and sets `partial_result` to the `results.UpResult` so far.
+    When a run of `up` fails, it stores its warnings in `warnings`, and its incomplete `results.UpResult` in
+    `partial_result`.
     """
 
     exit_status: ClassVar[Exit] = Exit.DEFECT

@@ -1,6 +1,6 @@
 """The events that a run reports while it works. Pure.
 
-As in `results`, other subpackages are imported only for type checking.
+Like `core.results`, this module imports from other subpackages only for type checking.
 """
 
 from __future__ import annotations
@@ -53,7 +53,10 @@ class Planned(NamedTuple):
 
 
 class StepDone(NamedTuple):
-    """A node accepted a step. `resent` is set if it was resent after being lost, `extra` if not planned."""
+    """A node accepted a step.
+
+    `resent` is true if the step was lost and then sent again. `extra` is true if the step was not planned.
+    """
 
     step: Step
     resent: bool = False
@@ -68,7 +71,10 @@ class Looked(NamedTuple):
 
 
 class MoveProgress(NamedTuple):
-    """The slots and keys moved in the first `seconds` of a move, and the totals (estimated for keys)."""
+    """How many `slots` and `keys` have moved in the `seconds` since a move began.
+
+    `total_slots` and `total_keys` are the totals for the whole move. `total_keys` is an estimate.
+    """
 
     slots: int
     total_slots: int
@@ -78,7 +84,7 @@ class MoveProgress(NamedTuple):
 
 
 class CopyProgress(NamedTuple):
-    """The keys and bytes (`size`) copied in the first `seconds` of a backup or restore.
+    """How many `keys` and bytes (`size`) have been copied in the `seconds` since a backup or restore began.
 
     `total_keys` is the estimated total.
     """
@@ -90,7 +96,7 @@ class CopyProgress(NamedTuple):
 
 
 class FollowProgress(NamedTuple):
-    """The `rate` of the source's writes per second, and the target's `lag` in seconds."""
+    """`rate` is the source's writes per second. `lag` is how many seconds the target is behind."""
 
     rate: float
     lag: float
@@ -118,12 +124,16 @@ Warn = Callable[[Iterable[Problem]], None]
 
 
 class Warnings:
-    """The warnings of one run, in order. `revise` adapts new ones to what an earlier one has explained."""
+    """The warnings of one run, in order.
+
+    New warnings first pass through `revise`, which may change or drop them. For example, once a run has
+    warned that another run is active, it drops the warnings that would be misleading.
+    """
 
     def __init__(self, report: Reporter) -> None:
         self._report = report
         self._reported: dict[Problem, None] = {}  # a set that keeps its order
-        # A run replaces this function, which by default changes nothing.
+        # By default, this function changes nothing. A run may replace it.
         self.revise: Callable[[Iterable[Problem]], Iterable[Problem]] = lambda problems: problems
 
     def __iter__(self) -> Iterator[Problem]:

@@ -1,7 +1,7 @@
 """Lists the keys that a merge adds to a cluster, because clients may have deleted some of them on purpose.
 
 The list is `added/NODE-ID.jsonl` (0600) in the state directory, one JSON object per line. It is named after
-the node that had the keys, so that a resumed merge continues the same list.
+the node that the keys come from, so that a resumed merge continues the same list.
 """
 
 from __future__ import annotations
@@ -15,9 +15,10 @@ from clusterboot.errors import Refused
 
 
 def record_added_keys(node_id: str, keys: Sequence[Mapping[str, object]]) -> str | None:
-    """Append `keys` to a node's list so that they survive a crash. Returns its path, or None if it is empty.
+    """Append `keys` to a node's list, and flush the list to disk so that it survives a crash.
 
-    Raises Refused if the state directory is not safe to use, and UsageError if it is not writable.
+    Returns the list's path, or None if the node has no list. Raises Refused if the state directory is not
+    safe to use, and UsageError if the directory is not writable.
     """
     name = f"{node_id}.jsonl"
     if keys:

@@ -1,8 +1,8 @@
 """Save the conflicting values that `up --rebalance` removes from the cluster.
 
-These are values that clients cannot see, because the key has another value elsewhere or is on a node that
-does not own its slot. They go to `kept/TIME-PROCESS.jsonl` (0600) in the state directory, one JSON object per
-line.
+Clients cannot see these values. Either the key has another value elsewhere, or the key is on a node that does
+not own the key's slot. The values go to `kept/TIME-PROCESS.jsonl` (0600) in the state directory, one JSON
+object per line.
 """
 
 from __future__ import annotations
@@ -21,13 +21,13 @@ from clusterboot.errors import Problem, Refused, warning
 
 
 class KeptValues:
-    """The file for one run, which is created when the first value is saved."""
+    """One run's file of saved values. The file is created when the first value is saved."""
 
     def __init__(self) -> None:
         self._path: Path | None = None
 
     def old_file_warnings(self) -> tuple[Problem, ...]:
-        """Return a warning about files from earlier runs, which may have crashed before reporting them."""
+        """Return a warning if earlier runs left files. A run may have crashed before it reported its file."""
         with suppress(OSError, Refused):
             path = private_directory("kept", create=False)
             files = list(path.iterdir())
@@ -52,7 +52,10 @@ class KeptValues:
 
 
 def append_jsonl(path: Path, values: Iterable[Mapping[str, object]]) -> None:
-    """Append each value to a private file as a line of JSON, durably and entirely or not at all."""
+    """Append each value to a private file as a line of JSON, and flush the file to disk.
+
+    If the write fails, none of the new lines stay in the file.
+    """
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_NOFOLLOW, 0o600)
     with os.fdopen(descriptor, "wb", buffering=0) as stream:
         old_size = os.fstat(descriptor).st_size

@@ -25,14 +25,15 @@ if TYPE_CHECKING:
     from clusterboot.wire.traffic import Exchange
 
 # The maximum number of characters logged per reply. This is enough for all of INFO, and for CLUSTER NODES
-# with 90 nodes. With 2,000 nodes, CLUSTER NODES has 250,000 characters.
+# with 90 nodes. Without a limit, CLUSTER NODES with 2,000 nodes would take 250,000 characters.
 MAX_REPLY_LENGTH = 10_000
 
 
 class LogFile:
     """Appends whole lines to a file. A full disk loses some lines, but never fails or blocks the run.
 
-    It can be pickled for another process, which reopens the file and logs as part of the same run.
+    A LogFile can be pickled for another process. That process reopens the file, and logs as part of the same
+    run.
     """
 
     def __init__(self, path: Path, run: int) -> None:
@@ -120,7 +121,10 @@ def write_bug_report(error: BaseException) -> str:
 
 
 def _traceback_lines(error: BaseException) -> Iterator[str]:
-    """Yield the type and traceback of an error and its causes. Messages are omitted to protect passwords."""
+    """Yield the type and the traceback of an error, and then those of each of its causes.
+
+    The error messages are left out, because they may contain passwords.
+    """
     seen = [error]
     pending = [error]
     while pending:

@@ -6,7 +6,7 @@ its subdirectories have mode 0700 and must belong to the user. Symlinks inside i
     spawned/NAME.json   one record per cluster, as a JSON object (0600)
     spawned/NAME.lock   the record's lock, while a process is working on it
     servers/NAME/       the data directories of the spawned servers
-    borrowed/NAME.json  settings that an early version of clusterboot left lowered when it was killed:
+    borrowed/NAME.json  the settings that a killed run of an early clusterboot version left lowered:
                         {node address: {setting: original value, run_id: the server's run ID}}
 
 A record is replaced atomically, so a crash leaves either the old or the new one. Only writers need the lock.
@@ -39,11 +39,11 @@ _KNOWN_ENTRIES = {"added", "borrowed", "defect.txt", "kept", "servers", "spawned
 _SCHEMA = 1
 MAX_BYTES = 16 * 2**20  # 2,000 nodes need about 1 MiB
 _RETRY_LOCK_SECONDS = 0.02
-# How much of the end of a record's key appears in its file name.
+# A record's file name includes at most this many characters from the end of the record's key.
 _MAX_READABLE_LENGTH = 60
 _GROUP_OR_OTHERS = stat.S_IRWXG | stat.S_IRWXO  # any permission for other users
 _BORROWED = "borrowed"
-# Seconds to wait for the lock on a record in borrowed/, which an earlier clusterboot version may be writing.
+# Seconds to wait for the lock on a record in borrowed/. An earlier clusterboot version may hold that lock.
 _LOCK_SECONDS = 2.0
 
 
@@ -64,9 +64,13 @@ def state_directory() -> Path:
 
 
 def private_directory(*names: str, create: bool) -> Path:
-    """Check and return the state directory's subdirectory at the path `names`. With `create`, create it.
+    """Return a directory inside the state directory, after checking that it is safe to use.
 
-    Raises Refused if it is not safe to use, and OSError, which `explain_os_errors` converts.
+    `names` are the parts of its relative path. Without `names`, the result is the state directory itself.
+    With `create`, missing directories are created.
+
+    Raises Refused if a directory on the path is not safe to use. Also raises OSError, which callers can
+    convert with `explain_os_errors`.
     """
     path = state_directory()
     if create:
@@ -94,7 +98,8 @@ def _check_root(root: Path) -> None:
         raise _unsafe_error(f"it belongs to another user (uid {info.st_uid})")
     if info.st_mode & _GROUP_OR_OTHERS:
         # Other users have access. If the directory has only our files, the user probably created it for
-        # clusterboot with 'mkdir', so make it private. Never do that to a home directory or /tmp.
+        # clusterboot with 'mkdir', so make it private. Otherwise refuse it, because it may be a home
+        # directory or /tmp, whose mode must never be changed.
         names = {entry.name for entry in root.iterdir()}
         if not names.issubset(_KNOWN_ENTRIES):
             raise _unsafe_error("other users can access it, and it contains unrelated files")
@@ -140,7 +145,7 @@ def servers_directory(key: str) -> Path:
 def make_servers_directory(key: str) -> Path:
     """Create the directory for the servers of `key` if necessary, and return its real path."""
     with explain_os_errors():
-        private_directory("servers", _file_stem(key), create=True)  # its result is not the real path
+        private_directory("servers", _file_stem(key), create=True)  # the returned path may contain symlinks
     return servers_directory(key)
 
 
@@ -153,7 +158,7 @@ def _file_stem(key: str) -> str:
 
 
 class Record(NamedTuple):
-    """A locked record. `lock_record` creates it, and lists the errors that its methods raise."""
+    """A locked record, which `lock_record` yields. See that function for the errors of these methods."""
 
     key: str
     kind: str = "spawned"
@@ -205,8 +210,8 @@ def lock_record(key: str, kind: str = "spawned", *, wait: float) -> Iterator[Rec
     try:
         yield Record(key=key, kind=kind)
     finally:
-        # Remove the lock file before unlocking it. A process that has already opened it will then see that it
-        # is stale (see `_try_lock`).
+        # Remove the lock file before unlocking it. If another process has already opened the file, that
+        # process will then see that the file is stale (see `_try_lock`).
         with suppress(OSError):
             file.unlink()
         os.close(lock)
@@ -277,7 +282,7 @@ def _try_lock(file: Path) -> int | None:
     keep_open = False
     try:
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        # If the previous holder removed the file after we opened it, it is no longer the lock file.
+        # If the previous holder removed the file after we opened it, we have locked a stale file.
         if not os.path.samestat(file.lstat(), os.fstat(lock)):
             return None
         # Replace the content with this process's ID, for `_lock_owner`.
@@ -301,19 +306,19 @@ def _lock_owner(file: Path) -> str:
 
 
 def lowered_settings(topology: Topology) -> dict[str, Mapping[str, str]]:
-    """Return the settings in borrowed/ by node name. Empty if the state directory is unusable."""
-    by_address: dict[str, Mapping[str, str]] = {}
+    """Return the settings in borrowed/ by node name, or an empty dict if the state directory is unusable."""
+    settings_by_address: dict[str, Mapping[str, str]] = {}
     with suppress(ClusterbootError):
         records, _invalid = read_all(_BORROWED)
         for record in records.values():
             for address, settings in record.items():
                 if isinstance(settings, dict):
-                    by_address[address] = {name: str(value) for name, value in settings.items()}
-    by_name = {}
+                    settings_by_address[address] = {name: str(value) for name, value in settings.items()}
+    settings_by_name = {}
     for node in topology.all_nodes:
-        if node.address in by_address:
-            by_name[node.name] = by_address[node.address]
-    return by_name
+        if node.address in settings_by_address:
+            settings_by_name[node.name] = settings_by_address[node.address]
+    return settings_by_name
 
 
 def forget_lowered_settings(topology: Topology, names: Iterable[str]) -> None:

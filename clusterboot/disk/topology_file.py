@@ -21,7 +21,7 @@ from clusterboot.errors import Exit, Location, OutOfTime, Problem, TopologyError
 from clusterboot.topology import Auth, Credential, Tls, Topology
 
 STDIN = "-"  # the argument that stands for stdin
-# One byte more than `topology.document` accepts, so that it can detect a longer file.
+# Read one byte more than `topology.document` accepts, so that it can tell when a file is too long.
 MAX_BYTES = 1024 * 1024 + 1
 _MAX_PASSWORD_BYTES = 64 * 1024
 T = TypeVar("T")
@@ -137,7 +137,8 @@ def _read_file(file: str) -> bytes:
         if error.errno in _NOT_FOUND:
             hint = _not_found_hint(file)
         elif error.errno == errno.EISDIR:
-            # Never point to a file inside it: in a backup, that file describes the cluster that was saved.
+            # Never suggest a file inside the directory. If the directory is a backup, its topology file
+            # describes the cluster that was saved, which may not be the cluster to work on.
             hint = "name the topology file of the cluster that you want to work on"
         raise _read_error(file, reason, hint) from None
     except ValueError:
@@ -162,20 +163,22 @@ def _read_error(file: str, reason: str, hint: str | None = None) -> TopologyErro
 def read_passwords(
     topology: Topology, typed: str | None = None, time_left: Callable[[], float | None] = lambda: None
 ) -> Mapping[str, Credential]:
-    """Return the username and password by node name. Both are None for a node without `auth`.
+    """Return the username and password by node name. A node without `auth` has no username.
 
-    `typed` is the password from the prompt, for all nodes without another source. `time_left` returns the
-    seconds until the deadline. Raises UsageError with a problem for each password that is unset or
-    unreadable, and OutOfTime if reading a file takes too long.
+    `typed` is the password from the prompt. It applies to every node that has no other password source.
+    `time_left` returns the seconds until the deadline.
+
+    Raises UsageError with a problem for each password that is unset or unreadable. Raises OutOfTime if
+    reading a file takes too long.
     """
     auth_by_node = {node.name: node.auth or Auth() for node in topology.all_nodes}
-    credentials: dict[Auth, Credential] = {}
+    credential_by_auth: dict[Auth, Credential] = {}
     problems: list[Problem] = []
     distinct_auths = dict.fromkeys(auth_by_node.values())  # unlike a set, this keeps the order
     for auth in distinct_auths:
         try:
             password = _resolve_password(auth, typed, time_left)
-            credentials[auth] = (auth.username, password)
+            credential_by_auth[auth] = (auth.username, password)
         except UsageError as error:
             problems += error.problems
     if problems:
@@ -188,11 +191,11 @@ def read_passwords(
         # Read these files here first, with a timeout. `wire.tls` reads them in the event loop, which would
         # block if the file system hangs.
         _read_in_time(time_left(), f"the file {path}", partial(_try_read, path))
-    return {name: credentials[auth] for name, auth in auth_by_node.items()}
+    return {name: credential_by_auth[auth] for name, auth in auth_by_node.items()}
 
 
 def security_warnings(topology: Topology, file: str | os.PathLike[str]) -> tuple[Problem, ...]:
-    """Return warnings about passwords that other users can read and certificates that are not verified."""
+    """Return warnings if other users can read a password, or if certificates are not verified."""
     auths = [node.auth for node in topology.all_nodes if node.auth]
     paths = {auth.password_file for auth in auths if auth.password_file}
     if any(auth.password for auth in auths):
@@ -247,7 +250,8 @@ def _resolve_password(auth: Auth, typed: str | None, time_left: Callable[[], flo
         data = os.environb.get(os.fsencode(name), b"")
         has_lowercase = name != name.upper()
         if not data and has_lowercase:
-            # Probably the password itself, as with '--password-env $REDIS_PASSWORD'. Keep it out of logs.
+            # Leave the name out of the message, so that it stays out of logs. The name is probably the
+            # password itself, as happens with '--password-env $REDIS_PASSWORD'.
             hint = "set the variable; if you passed the password itself, pass a variable name instead"
             raise _password_error("the password environment variable *** is not set", hint)
         source = f"the password environment variable {name}"

@@ -17,12 +17,13 @@ from clusterboot.local.settings import Setting, quote_path
 from clusterboot.topology import Tls
 
 _LOOPBACK_NAMES = ("localhost", "127.0.0.1", "::1")
-# The longest that macOS accepts.
+# How long the certificates are valid. This is the longest period that macOS accepts.
 _DAYS = "825"
-# Elliptic curve keys take milliseconds to make, and an RSA key up to a second. LibreSSL needs `named_curve`.
+# Use elliptic curve keys, because they take only milliseconds to make. An RSA key takes up to a second.
+# LibreSSL needs `named_curve`.
 _NEW_KEY = "-newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -pkeyopt ec_param_enc:named_curve -nodes"
 # Python 3.13 rejects certificates without these key usages and identifiers. Nodes are also each other's
-# clients, so one certificate has both usages.
+# clients, so the node certificate has both serverAuth and clientAuth.
 _OPENSSL_CONFIG = """\
 [req]
 distinguished_name = subject
@@ -40,12 +41,13 @@ authorityKeyIdentifier = keyid
 subjectAltName = {alternative_names}
 """
 _OPENSSL_SECONDS = 30.0
-# A TLS handshake takes at most two round trips, and the server then checks the client's certificate.
+# How many turns each side gets in `_handshake_error`. A TLS handshake takes at most two round trips, and the
+# server then checks the client's certificate.
 _HANDSHAKE_TURNS = 4
 
 
 class Certificates(NamedTuple):
-    """The files of a CA, and of the certificate and key that all servers share."""
+    """The paths of the CA certificate, and of the certificate and the key that all servers share."""
 
     ca: Path
     cert: Path
@@ -58,7 +60,7 @@ class Certificates(NamedTuple):
 
     @property
     def settings(self) -> tuple[Setting, ...]:
-        """The settings with which a server uses them for clients, replication and the cluster bus."""
+        """The settings that make a server use these files for clients, replication and the cluster bus."""
         return (
             ("tls-ca-cert-file", quote_path(self.ca)),
             ("tls-cert-file", quote_path(self.cert)),
@@ -143,10 +145,11 @@ def _copy_files(sources: Certificates, targets: Certificates) -> None:
 
 
 def spawned_files(tls: Tls, directory: Path) -> Certificates:
-    """Return the files for spawned servers whose data is in `directory`.
+    """Return the certificate files for spawned servers whose data is in `directory`.
 
-    These are the topology's own, if it names them. If it names only a CA, the others are next to that file,
-    so that they last as long as it does.
+    If the topology names no CA, all three files are in `directory`. Otherwise the topology's own paths are
+    used. If the topology names only a CA, the certificate and the key are next to the CA file, so that they
+    last as long as that file.
     """
     if tls.ca is None:
         return Certificates.inside(directory)

@@ -15,17 +15,17 @@ from clusterboot.data.sources.rdb_files import RdbFile
 from clusterboot.data.sources.rdb_server import LoadedFile, RdbServers
 from clusterboot.errors import Problem, warning
 
-# A range of slots without keys is reported only if it is this wide.
+# A range of slots without keys is reported only if it is at least this wide.
 _MIN_GAP_SLOTS = 100
-# It must also be this unlikely to be empty by chance.
+# In addition, the chance that random keys leave the range empty must be at most this high.
 _GAP_CHANCE = 1e-15
 
 
 class KeyTotals(NamedTuple):
     """A source's key counts.
 
-    `keys` counts the keys in the source's slots, including expired ones. `outdated` counts the keys in a file
-    that are outside its shard's slots.
+    `keys` counts the keys in the source's slots, including expired ones. `outdated` counts the keys that a
+    file holds outside the slots of its shard.
     """
 
     keys: int
@@ -45,7 +45,10 @@ class Source(Protocol):
 
 
 class FileSource:
-    """An RDB file, which a local server loads on demand. `used_slots` has the slots of the keys read."""
+    """An RDB file, which a local server loads on demand.
+
+    If the file has no manifest entry, `used_slots` collects the slots of the keys that have been read.
+    """
 
     def __init__(self, session: Session, file: RdbFile, servers: RdbServers) -> None:
         self.name = str(file.path)
@@ -71,7 +74,8 @@ class FileSource:
 
         handler = handle if self.file.shard else record_and_handle  # a manifest already names the slots
         await scan.run(self._session, handler, max_keys)
-        if self._session.selection.is_partial:  # the server does not say which keys had expired
+        if self._session.selection.is_partial:
+            # Leave the expired keys out of the total, because the server does not say which keys they were.
             return KeyTotals(keys=scan.keys, outdated=scan.skipped)
         loaded = await self.load()
         return KeyTotals(keys=loaded.keys - scan.skipped, outdated=scan.skipped)
@@ -93,10 +97,13 @@ def _incomplete_file_warnings(file: RdbFile, keys: int) -> Iterator[Problem]:
 
 
 def empty_slot_warnings(sources: Sequence[Source]) -> Iterator[Problem]:
-    """Yield a warning if files without a manifest, which have all been read, seem to leave out a shard."""
+    """Yield a warning if the files that have no manifest seem to leave out a shard.
+
+    Call this only after all files have been read.
+    """
     file_sources = [source for source in sources if isinstance(source, FileSource)]
     has_live_source = len(file_sources) != len(sources)
-    if has_live_source:  # it may have the other keys
+    if has_live_source:  # the live source may have the keys that the files lack
         return
     without_manifest = [source for source in file_sources if not source.file.shard]
     used = union(Slots.from_numbers(source.used_slots) for source in without_manifest)
@@ -110,8 +117,12 @@ def empty_slot_warnings(sources: Sequence[Source]) -> Iterator[Problem]:
 
 
 def unlikely_gaps(empty: Slots, used_count: int) -> Slots:
-    """Return the ranges in `empty` that keys in `used_count` random slots would hardly ever leave empty."""
-    # The chance that all used slots miss a given share of the slots is (1 - share) ** used_count.
+    """Return the ranges in `empty` that are too wide to be empty by chance.
+
+    `used_count` is the number of slots that have keys. Those slots are assumed to be spread at random.
+    """
+    # The chance that all used slots miss a given share of the slots is (1 - share) ** used_count. Solve
+    # that for the share at which the chance equals `_GAP_CHANCE`.
     tries = max(1, used_count)
     miss_chance_per_try = _GAP_CHANCE ** (1 / tries)
     gap_share = 1 - miss_chance_per_try
