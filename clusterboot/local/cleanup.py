@@ -1,12 +1,12 @@
 """Find and remove what a throwaway cluster leaves behind: the guardian's descendants, and its directory.
 
 On Linux, the guardian is a subreaper (prctl(2), PR_SET_CHILD_SUBREAPER), so it becomes the parent of orphans,
-even after a double fork and setsid. On other systems, the guardian can only find processes whose parents are
-still running, and the members of one process group.
+even after a double fork and setsid. On other systems, the guardian can find only two kinds of processes: the
+members of one process group, and descendants whose parents are still running.
 
 Processes lock the cluster's directory while they use it, and each guardian removes its own directory.
-Sometimes a guardian is killed along with everything around it, for example with a CI job or a container, or
-when memory runs out. In that case, the same user's next guardian removes the directory.
+Sometimes a guardian is killed together with all other processes, for example when a CI job or a container
+ends, or when memory runs out. The next guardian that the same user starts then removes the directory.
 """
 
 from __future__ import annotations
@@ -29,14 +29,17 @@ _POLL_SECONDS = 0.02
 _REMOVE_ATTEMPTS = 50
 # Seconds to wait for processes to exit after SIGKILL.
 _KILL_SECONDS = 2.0
-# In place of a process group's ID, for a `ProcessTree` that has only descendants.
+# A `ProcessTree` with this group ID covers only descendants, and no process group.
 NO_GROUP = 0
 # This signal is never delivered. Sending it only checks that the receiver exists.
 _PROBE_SIGNAL = 0
 
 
 def adopt_orphans() -> bool:
-    """Become the parent of every descendant whose own parent exits. Return whether this worked (Linux)."""
+    """Become the parent of every descendant whose own parent exits.
+
+    Returns whether this worked. It works only on Linux.
+    """
     return _prctl(_PR_SET_CHILD_SUBREAPER, value=1)
 
 
@@ -64,10 +67,13 @@ class ProcessTree:
     def __init__(
         self, subreaper: bool, excluded: Callable[[], Collection[int]] = lambda: (), group: int = NO_GROUP
     ) -> None:
-        """`subreaper` is the result of `adopt_orphans`. `excluded` returns PIDs to skip, with descendants."""
+        """`subreaper` is the result of `adopt_orphans`.
+
+        `excluded` returns the PIDs of processes to leave alone. Their descendants are left alone too.
+        """
         self._is_subreaper = subreaper
         self._excluded = excluded
-        # If orphans are adopted, `descendants` already finds all members of the group.
+        # A subreaper ignores the group, because `descendants` already finds all of the group's members.
         self._group = NO_GROUP if subreaper else group
         self._known: set[int] = set()
 
@@ -80,11 +86,12 @@ class ProcessTree:
         self._known = {pid for pid in self._known | current_descendants if _process_exists(pid)}
         running = set(self._known)
         if self._group != NO_GROUP and _group_exists(self._group):
-            running.add(self._group)  # the group's ID stands for its members, which may be unknown
+            # The members of the group may be unknown, so add the group's ID in their place.
+            running.add(self._group)
         return running
 
     def wait(self, deadline: float) -> bool:
-        """Wait for all of them to exit, up to `deadline` on the monotonic clock. Return whether they did."""
+        """Wait for all processes to exit, and return whether they did by `deadline` (monotonic clock)."""
         while self.running_pids():
             if time.monotonic() > deadline:
                 return False
@@ -92,7 +99,7 @@ class ProcessTree:
         return True
 
     def terminate(self, grace: float) -> None:
-        """Stop all of them with SIGTERM, followed by SIGKILL after `grace` seconds."""
+        """Stop all processes with SIGTERM, followed by SIGKILL after `grace` seconds."""
         self._signal_all(signal.SIGTERM)
         # A stopped process handles SIGTERM only after SIGCONT.
         self._signal_all(signal.SIGCONT)
@@ -125,18 +132,18 @@ def _group_exists(group: int) -> bool:
 
 def descendants(pid: int, excluded: Collection[int] = ()) -> set[int]:
     """Return the PIDs of all descendants of `pid`, except those in `excluded` and their descendants."""
-    children: dict[int, list[int]] = {}
+    children_by_parent: dict[int, list[int]] = {}
     for child, parent in _pids_with_parents():
         if child not in excluded:
-            children.setdefault(parent, []).append(child)
-    below: list[int] = []
+            children_by_parent.setdefault(parent, []).append(child)
+    descendant_pids: list[int] = []
     unvisited = [pid]
     while unvisited:
         member = unvisited.pop(0)
-        own_children = children.get(member, [])
-        below += own_children
-        unvisited += own_children
-    return set(below)
+        children = children_by_parent.get(member, [])
+        descendant_pids += children
+        unvisited += children
+    return set(descendant_pids)
 
 
 def _pids_with_parents() -> Iterator[tuple[int, int]]:
@@ -168,7 +175,7 @@ def try_on_process(syscall: Callable[[int, int], None], pid: int, argument: int)
 
 
 def open_wakeup_pipe() -> tuple[int, select.poll]:
-    """Return a descriptor from which received signal numbers can be read, and a `poll` that watches it."""
+    """Open a pipe that gets the number of each signal. Return its read end, and a `poll` that watches it."""
     reader, writer = os.pipe()
     for end in (reader, writer):
         os.set_blocking(end, False)
@@ -182,7 +189,8 @@ def make_directory(directory: str) -> int:
     """Create and lock a private directory. Return the descriptor that holds the lock. Raises OSError."""
     while True:
         os.mkdir(directory, 0o700)  # noqa: PTH102 (pathlib would double the startup time)
-        with suppress(FileNotFoundError):  # another run's `remove_abandoned` removed it before we locked it
+        # Another run's `remove_abandoned` may remove the directory before we lock it. If so, create it again.
+        with suppress(FileNotFoundError):
             lock = lock_directory(directory)
             is_still_there = os.path.samestat(os.fstat(lock), os.lstat(directory))
             if is_still_there:
@@ -192,17 +200,18 @@ def make_directory(directory: str) -> int:
 def lock_directory(directory: str) -> int:
     """Take a shared lock on a directory, and return the descriptor that holds it."""
     lock = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
-    # Some network file systems have no locks. That is safe, because `remove_abandoned` removes a directory
-    # only after it has locked it.
+    # Continue without a lock if locking fails, as it does on some network file systems. The directory is
+    # still safe there, because `remove_abandoned` removes only directories that it can lock.
     with suppress(OSError):
         fcntl.flock(lock, fcntl.LOCK_SH)
     return lock
 
 
 def remove_abandoned(parent: str) -> None:
-    """Remove this user's abandoned cluster directories in `parent`, which are those that are not locked.
+    """Remove this user's abandoned cluster directories from `parent`.
 
-    Symlinks are skipped, because any user can write to `parent`.
+    A directory is abandoned if no process has locked it. Symlinks are skipped, because any user can write to
+    `parent`.
     """
     try:
         names = [name for name in os.listdir(parent) if name.startswith(DIRECTORY_PREFIX)]  # noqa: PTH208

@@ -1,8 +1,8 @@
-"""Start and stop spawned clusters: the servers that 'up --spawn' starts and records, until 'down' stops them.
+"""Start and stop spawned clusters. 'up --spawn' starts their servers, which run until 'down' stops them.
 
-Each cluster has a record, which is a file in the state directory (see `spawned`). The record is written
-before anything starts, and again with each PID before that process becomes a server (see `launch`). As a
-result, every running server is on record, even if clusterboot is killed.
+Each cluster has a record, which is a file in the state directory (see `spawned`). The record is first written
+before anything starts. The PID of each new process is added before that process becomes a server (see
+`launch`). As a result, every running server is on record, even if clusterboot is killed.
 """
 
 from __future__ import annotations
@@ -32,10 +32,10 @@ from clusterboot.topology import Topology
 class SpawnResult(NamedTuple):
     """The result of `spawn`.
 
-    `names` are the nodes that it started, and `server` is their version, such as "Valkey 9.1.2". Both are
+    `names` are the nodes that were started, and `server` is their version, such as "Valkey 9.1.2". Both are
     empty if all servers were already running. `keys_loaded` means that all local servers were restarted with
     their saved keys. `data_kept` means that the keys stay on disk until 'down' runs without --keep-data.
-    `warnings` are about running servers that differ from the topology. `certificates` are the files that it
+    `warnings` are about running servers that differ from the topology. `certificates` are the files that were
     created for the topology's `tls`.
     """
 
@@ -57,17 +57,20 @@ def spawn(
 ) -> SpawnResult:
     """Start and record a local server for each loopback node that does not answer.
 
-    `topology` was read from `file`, and `passwords` maps node names to passwords. A stopped server restarts
-    from its directory as the same node if other servers in the cluster are still running, or if the cluster's
-    data is kept (`SpawnedCluster.data_kept`). Otherwise all servers start empty.
+    `topology` was read from `file`, and `passwords` maps node names to passwords. If the cluster is still in
+    use, a stopped server restarts from its directory as the same node. That is the case if other servers are
+    running, if a fault has stopped a server, or if the data is kept (see `SpawnedCluster.in_use`). Otherwise
+    all servers start empty.
 
-    `check` can refuse the start by raising an error. It receives the servers that will start empty, and the
-    names of those among them that are not new nodes. On any error, the servers that this call started are
-    stopped, and removed if they were new. After a signal, any that still run remain on record.
+    `check` can refuse the start by raising an error. Its first argument lists all servers that will start
+    empty. Its second argument names the empty servers that restart as existing nodes.
+
+    On any error, the servers that this call started are stopped, and the new ones are also removed. If a
+    signal interrupts the call, the servers that are still running stay on record.
 
     Raises UsageError if a node cannot be spawned or there is no server binary. Raises NodeFailed if a port is
     taken, a server dies, or a previously spawned server does not answer. Raises OutOfTime after `timeout`
-    seconds. Raises Refused for another machine's servers, and if the record cannot be locked.
+    seconds. Raises Refused if the servers were spawned on another machine, or if the record cannot be locked.
     """
     deadline = time.monotonic() + timeout
     spawned.remove_stale_clusters()
@@ -85,7 +88,7 @@ def spawn(
     spawn_plan.check_spawnable(topology, file, silent_nodes, passwords)
     binary = find_server(topology.servers.command)
     with records.lock_record(key, wait=timeout) as record:
-        # Read it again, because another run may have changed it before we got the lock.
+        # Read the record again, because another run may have changed it before we got the lock.
         recorded = _cluster_in_use(key) or new_cluster
         root = records.make_servers_directory(key)
         servers = []
@@ -131,13 +134,13 @@ def _prepare_tls(topology: Topology, root: Path) -> tuple[Path, ...]:
     has_own_certificate = "tls-cert-file" in dict(topology.servers.config)
     if topology.tls.ca and has_own_certificate:
         return ()
-    # Each host once, in order.
+    # The dict removes duplicate hosts and keeps their order.
     hosts = dict.fromkeys(node.host for node in topology.nodes if is_loopback(node.host))
     return prepare_certificates(topology.tls, hosts, root)
 
 
 def _new_cluster(topology: Topology, file: Path) -> SpawnedCluster:
-    """Return a cluster on this machine that has no servers yet."""
+    """Return a new cluster for this machine. The cluster has no servers yet."""
     if str(file) == STDIN:
         default_name = "stdin"
         path = file
@@ -166,14 +169,14 @@ def _cluster_in_use(key: str) -> SpawnedCluster | None:
 def _checked_plan(servers: Sequence[Server], recorded: SpawnedCluster) -> dict[Server, StartMode]:
     """Return the servers to start, and how to start each of them.
 
-    Raises NodeFailed if a server is running but does not answer, or if it would not load its keys.
+    Raises NodeFailed if a running server does not answer, or if a killed server would not load its keys.
     """
-    running = {node.endpoint: node for node in recorded.nodes if node.running}
-    plan = spawn_plan.plan_starts(servers, recorded, running)
+    running_by_endpoint = {node.endpoint: node for node in recorded.nodes if node.running}
+    plan = spawn_plan.plan_starts(servers, recorded, running_by_endpoint)
     problems = []
     for server in servers:
         if plan[server] == "running" and not is_answering(server):
-            node = running[server.endpoint]
+            node = running_by_endpoint[server.endpoint]
             hint = f"if it is suspended, resume it with 'kill -CONT {node.pid}'; or run '{DOWN}', "
             hint += "which stops all servers in the cluster and deletes their keys"
             problems.append(shutdown.stuck_problem(node, hint))
@@ -187,11 +190,11 @@ def _start(
     plan: Mapping[Server, StartMode], binary: Binary, deadline: float, record: Record, cluster: SpawnedCluster
 ) -> None:
     """Start the servers in a plan, recording each server as part of `cluster` before it runs."""
-    # This starts with all nodes, and the loop takes out the plan's servers.
-    unchanged_nodes = {node.endpoint: node for node in cluster.nodes}
+    # The loop removes the plan's servers from this dict, which leaves the nodes that do not change.
+    unchanged_by_endpoint = {node.endpoint: node for node in cluster.nodes}
     former_processes = []
     for server in plan:
-        former = unchanged_nodes.pop(server.endpoint, None)
+        former = unchanged_by_endpoint.pop(server.endpoint, None)
         former_processes.append(former.process if former else None)
 
     def write_record(processes: Iterable[process.Process | None]) -> None:
@@ -207,7 +210,7 @@ def _start(
             )
             for server, child in zip(plan, processes, strict=True)
         ]
-        updated = cluster._replace(nodes=(*unchanged_nodes.values(), *planned_nodes))
+        updated = cluster._replace(nodes=(*unchanged_by_endpoint.values(), *planned_nodes))
         record.write(spawned.encode(updated))
 
     for server, mode in plan.items():
@@ -215,16 +218,17 @@ def _start(
         (server.directory / SAVED_OFFSET).unlink(missing_ok=True)
         was_saved = mode == "saved"
         spawn_plan.link_saved_keys(binary, server, killed=not was_saved)
-    # Keep the old PIDs on record until the new ones exist. They show which servers were killed, not saved.
+    # Keep the old PIDs on record until the new processes exist. An old PID shows that its server was killed.
+    # Without the PID, a later run could assume that the server had saved its keys.
     write_record(former_processes)
     start(binary, list(plan), timeout=deadline - time.monotonic(), record=write_record)
 
 
 def _undo_start(plan: Iterable[Server], record: Record, former: SpawnedCluster) -> None:
-    """Undo a failed start by restoring the `former` cluster's record, unless the plan's servers are running.
+    """Undo a failed start by restoring the record of the `former` cluster.
 
-    The servers are still running if a signal arrived after all of them had answered. In that case they stay
-    on record.
+    If any of the plan's servers is still running, the record stays as it is. That happens if a signal arrived
+    after all servers had answered.
     """
     endpoints = {server.endpoint for server in plan}
     cluster = spawned.read_cluster(record.key)
@@ -247,9 +251,11 @@ def stop(
     If `save_timeout` is set, the servers get that many seconds to write their keys to disk and exit. In that
     case nothing is removed, and a later `spawn` restarts the servers with those keys.
 
-    Returns the names of the nodes that it stopped and of those that had already exited, or None if there is
-    no such cluster. Waits up to `wait` seconds if another clusterboot process is using the cluster. Raises
-    NodeFailed if a server does not stop, in which case it stays on record. Raises Refused for the same
+    Returns two tuples of names: the nodes that this call stopped, and the nodes that had already exited.
+    Returns None if there is no such cluster. Waits up to `wait` seconds if another clusterboot process is
+    using the cluster.
+
+    Raises NodeFailed if a server does not stop. That server stays on record. Raises Refused for the same
     reasons as `records.lock_record` and `shutdown.stop_order`.
     """
     # Return before taking the lock, which would needlessly create the state directory.
@@ -294,6 +300,6 @@ def _save(record: Record, cluster: SpawnedCluster, running: Sequence[SpawnedNode
             shutdown.save_and_stop(group, deadline)
     finally:
         saved = [node for node in running if shutdown.exited_cleanly(node)]
-        # A node without a process is one whose keys were saved (see `spawn_plan.plan_starts`).
+        # Record the saved nodes without a process. That tells `spawn_plan.plan_starts` that they have saved.
         nodes = tuple(node._replace(process=None) if node in saved else node for node in cluster.nodes)
         record.write(spawned.encode(cluster._replace(data_kept=True, nodes=nodes)))

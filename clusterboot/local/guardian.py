@@ -1,14 +1,15 @@
 """The guardian: a small process that shuts down a throwaway cluster, no matter how clusterboot exits.
 
-It is the parent of the servers and of the user's command, and adopts any processes that the command leaves
-behind. Its socket (see `guardian_client`) closes when clusterboot finishes or is killed. The guardian then
-stops the command and its descendants, stops the servers, and removes their directory.
+The guardian is the parent of the servers and of the user's command. It adopts any processes that the command
+leaves behind. A socket connects it to clusterboot (see `guardian_client`), and closes when clusterboot
+finishes or is killed. The guardian then stops the command and its descendants, stops the servers, and removes
+their directory.
 
 The guardian's parent is a second process that does the same cleanup if the guardian is killed (see `main`).
-If both are killed, Linux kills the servers. The guardian imports almost nothing (python -I -S), because no
-part of the cluster can start before it does.
+If both are killed, Linux kills the servers. The guardian imports almost nothing (python -I -S), because the
+whole cluster has to wait for the guardian to start.
 
-It reads these lines from the socket:
+The guardian reads these lines from the socket:
     start PORT          start a server in the subdirectory PORT
     stop PORT           kill that server
     command LENGTH      run the user's command, described by the next LENGTH bytes (see `guardian_client`)
@@ -22,8 +23,9 @@ It writes these lines back, each with two numbers. A negative STATUS is the sign
     over PID STATUS     the command has exited
 
 Other processes restart a server by writing "start PORT" to the FIFO `REQUESTS` in the cluster's directory
-(see `own_servers`). They get no reply. Instead, the file `STATE` in each server's directory has its latest
-"started" or "ended" line. A socket would not do, because its path may be too long.
+(see `own_servers`). They get no reply. Instead, they read the file `STATE` in the server's directory, which
+holds the latest "started" or "ended" line for that server. These processes cannot use a Unix socket, because
+the socket's path might be too long.
 """
 
 from __future__ import annotations
@@ -47,13 +49,14 @@ STATE = "state"
 REQUESTS = "requests"
 # Seconds between SIGTERM and SIGKILL for the user's command when clusterboot is gone.
 GRACE_SECONDS = 1.0
-# Seconds that the command's leftover processes, such as the end of a pipeline, get to exit on their own.
+# After the command exits, its leftover processes get this many seconds to exit on their own. An example of
+# such a process is the end of a pipeline.
 LINGER_SECONDS = 0.5
-# These signals are meant for clusterboot. The guardian exits when its socket closes.
+# The guardian ignores these signals, because they are meant for clusterboot. It exits when its socket closes.
 _IGNORED_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT, signal.SIGPIPE)
 _STANDARD_FDS = (0, 1, 2)
 _MAX_REQUEST_BYTES = 1 << 16
-# In place of the PID of the user's command, while it is not running.
+# The value of `_command_pid` while the user's command is not running.
 _NO_COMMAND = 0
 
 
@@ -91,7 +94,10 @@ def main(directory: str, server: str, control: int, inherited: Sequence[int]) ->
 
 
 def read_state(directory: str) -> tuple[str, int]:
-    """Return "started" and the PID of the server in `directory`, "ended" and its status, or "" and 0."""
+    """Return the latest state of the server in `directory`.
+
+    The result is ("started", PID) or ("ended", STATUS). It is ("", 0) if no state can be read.
+    """
     try:
         verb, _, number = os.readlink(f"{directory}/{STATE}").split()  # noqa: PTH115
     except OSError:
@@ -100,7 +106,7 @@ def read_state(directory: str) -> tuple[str, int]:
 
 
 class Guardian:
-    """Starts and stops the servers, which it identifies by port, and the user's command."""
+    """Starts and stops the servers and the user's command. Each server is identified by its port."""
 
     def __init__(self, directory: str, server: str, control: int, command_fds: Sequence[int]) -> None:
         """`command_fds` has the command's standard streams, then its other descriptors. See also `main`."""
@@ -126,7 +132,7 @@ class Guardian:
         signal.signal(signal.SIGCHLD, self._reap)
         try:
             for verb, number in self._read_messages():
-                # A child must not be reaped before its PID is recorded.
+                # Block SIGCHLD, so that `_reap` cannot collect a new child before its PID is recorded.
                 signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGCHLD])
                 if verb == "start":
                     self._start_server(number)
@@ -160,7 +166,11 @@ class Guardian:
         cleanup.remove_directory(self._directory)
 
     def _stop_command(self) -> None:
-        """Stop the command and its descendants. If it has exited, they first get `LINGER_SECONDS`."""
+        """Stop the command and its descendants.
+
+        If the command has already exited, its descendants get until `LINGER_SECONDS` after that exit to
+        finish on their own.
+        """
         if self._command_tree is None:  # no command was ever started
             return
         if self._command_pid == _NO_COMMAND:
@@ -184,7 +194,8 @@ class Guardian:
                         self._report_server("ended", port, code)
 
     def _read_messages(self) -> Iterator[tuple[str, int]]:
-        # Reading fails if clusterboot was killed before it had read all of our lines.
+        # Treat a read error as the end of the input. Reading fails if clusterboot was killed before it had
+        # read all of our lines.
         with suppress(OSError):
             for line in self._input:
                 verb, number = line.decode().split()
@@ -198,11 +209,13 @@ class Guardian:
     def _report_server(self, verb: str, port: int, number: int) -> None:
         line = f"{verb} {port} {number}"
         state = f"{self._directory}/{port}/{STATE}"
-        # A symlink holds the line because it needs no space on a full disk, and is never half written.
+        # Store the line as the target of a symlink. A symlink needs no space on a full disk, and is never
+        # half written.
         with suppress(OSError):
             os.symlink(line, f"{state}.new")  # noqa: PTH211 (pathlib would double the startup time)
             os.replace(f"{state}.new", state)  # noqa: PTH105
-        # clusterboot may not be reading by now, so hundreds of restarts would fill the socket.
+        # Do not send lines about a server that was restarted through the FIFO. clusterboot may have stopped
+        # reading the socket by then, so hundreds of restarts would fill it.
         if port not in self._restarted_ports:
             self._send(line)
 
@@ -210,9 +223,10 @@ class Guardian:
         # Keep other guardians from removing the directory. The lock is released when this process exits.
         cleanup.lock_directory(self._directory)
         self._is_directory_open = True
-        with suppress(OSError):  # some file systems have no FIFOs; `own_servers` then says so
+        # Some file systems have no FIFOs. `own_servers` then reports an error when it cannot open the FIFO.
+        with suppress(OSError):
             os.mkfifo(f"{self._directory}/{REQUESTS}", 0o600)
-            # As a writer too, so that it never reads the end of the input.
+            # Open the FIFO for writing too. Otherwise, reads would report EOF once the last writer closes it.
             self._requests_fd = os.open(f"{self._directory}/{REQUESTS}", os.O_RDWR | os.O_NONBLOCK)
             self._reader.watch(self._requests_fd, self._restart_servers)
 
@@ -278,8 +292,9 @@ class Guardian:
                 os._exit(127)
         if leads_group:
             _make_group_leader(pid)
-        # Leave the command's session. The system treats a parent in the same session but in another process
-        # group as a shell that can resume the command after Ctrl-Z, and the guardian never resumes it.
+        # Leave the command's session. Otherwise, the guardian would be a parent in the same session but in
+        # another process group. The system takes such a parent for a shell, and expects it to resume the
+        # command after Ctrl-Z. The guardian never resumes the command.
         os.setsid()
         os.close(errno_writer)
         for fd in self._command_fds:
@@ -293,7 +308,7 @@ class Guardian:
         self._command_pid = pid
         self._command_leads_group = leads_group
         own_group = pid if leads_group else cleanup.NO_GROUP
-        # Pass the method itself, because the servers' PIDs change when they restart.
+        # Pass the `values` method without calling it, because the servers' PIDs change when they restart.
         self._command_tree = cleanup.ProcessTree(
             self._is_subreaper, excluded=self._server_pids.values, group=own_group
         )
@@ -304,11 +319,12 @@ class Guardian:
 class SocketReader(io.RawIOBase):
     """Reads from the socket, while making sure that signals are handled promptly.
 
-    A signal that arrives just before a read() does not interrupt it, so a child's exit would go unnoticed.
+    A plain read() is not interrupted by a signal that arrived just before the call, so a child's exit would
+    go unnoticed. This reader therefore polls the socket together with a pipe that signals are written to.
     """
 
     def __init__(self, control: int) -> None:
-        """Arrange for signals to wake this reader, which must be the only one in the process."""
+        """Arrange for signals to wake this reader. A process must have only one `SocketReader`."""
         self._control = control
         self._wakeup_fd, self._poller = cleanup.open_wakeup_pipe()
         self._poller.register(control, select.POLLIN)
@@ -348,7 +364,7 @@ def _reap_children() -> Iterator[tuple[int, int]]:
 
 def _reset_signals(ignore: Sequence[int], mask: Collection[int] = ()) -> None:
     """Reset signal handling in a new process before exec, so that it ignores only the `ignore` signals."""
-    # Python itself ignores SIGPIPE and SIGXFSZ, and the new program would inherit that.
+    # Reset SIGPIPE and SIGXFSZ too. Python itself ignores them, and the new program would inherit that.
     for signum in (*_IGNORED_SIGNALS, signal.SIGXFSZ, signal.SIGUSR1, signal.SIGUSR2, signal.SIGCHLD):
         signal.signal(signum, signal.SIG_IGN if signum in ignore else signal.SIG_DFL)
     signal.pthread_sigmask(signal.SIG_SETMASK, mask)

@@ -2,8 +2,8 @@
 
 The command inherits our standard streams, and the signals that we receive are forwarded to it. With a
 terminal, the command joins our process group, so that Ctrl-C and Ctrl-Z reach it and it can be part of a
-pipeline. Without a terminal (CI, cron, a container), it gets its own group, so that a signal sent to us
-reaches each of the command's processes exactly once.
+pipeline. Without a terminal (CI, cron, a container), the command gets its own group. A signal that is sent to
+us then reaches each of the command's processes exactly once.
 """
 
 from __future__ import annotations
@@ -55,15 +55,16 @@ class GuardianClient:
     """Owns a throwaway cluster's directory and its guardian, which stops everything when this process exits.
 
     `pids` maps the port of each running server to its PID. `server_exits` maps the port of each server that
-    has exited to its exit status, which is negative for a signal. `command_pid` is the PID of the user's
-    command once it has started, `exit_status` is its exit status, and `exec_errno` is the error number if it
-    could not be executed.
+    has exited to its exit status, which is negative for a signal.
+
+    Three attributes describe the user's command. `command_pid` is its PID once it has started. `exit_status`
+    is set once it has exited. `exec_errno` is the error number if the command could not be executed.
     """
 
     def __init__(self, server: str, *, runs_command: bool = False) -> None:
         """Start a guardian for the binary `server`. With `runs_command`, it also runs the user's command."""
-        # The name is random, so that no other user can create the directory first. That matters because the
-        # guardian starts before the directory exists.
+        # The guardian starts before its directory exists. The directory's name is random, so that no other
+        # user can create the directory first.
         name = f"{cleanup.DIRECTORY_PREFIX}{os.urandom(8).hex()}"
         self.directory = Path(os.path.realpath(tempfile.gettempdir()), name)
         self.pids: dict[int, int] = {}
@@ -84,7 +85,7 @@ class GuardianClient:
             inherited = []
             cwd = "/"
             process_group = None
-        # In the order of the parameters of `guardian.main`.
+        # These arguments must be in the order that `guardian.main` expects.
         arguments = (str(self.directory), server, control.fileno(), inherited)
         argv, env = python_command("clusterboot.local.guardian.main", *arguments)
         with control:
@@ -111,7 +112,7 @@ class GuardianClient:
         return self._socket.fileno()
 
     def send(self, verb: str, number: int) -> None:
-        """Send one line to the guardian. Raises ClusterbootError if it was killed."""
+        """Send one line to the guardian. Raises ClusterbootError if the guardian was killed."""
         if verb == "start":
             self.server_exits.pop(number, None)  # forget any earlier exit on this port
         self._write(f"{verb} {number}\n".encode())
@@ -119,17 +120,20 @@ class GuardianClient:
     def poll(self) -> None:
         """Handle the lines that the guardian has sent. Raises ClusterbootError if it was killed."""
         with suppress(BlockingIOError):
-            # While the guardian is running, this raises BlockingIOError after the last line.
+            # While the guardian is running, this call raises BlockingIOError after the last line. So if the
+            # call returns, the guardian is gone.
             self._receive_until_closed(socket.MSG_DONTWAIT)
             raise _guardian_killed_error()
 
     def _handle(self, verb: str, first: int, second: int) -> None:
         """Handle one line. The docstring of `guardian` says what the two numbers mean for each verb."""
         if verb == "started":
-            self.pids[first] = second
+            port, pid = first, second
+            self.pids[port] = pid
         elif verb == "ended":
-            self.pids.pop(first, None)
-            self.server_exits[first] = second
+            port, status = first, second
+            self.pids.pop(port, None)
+            self.server_exits[port] = status
         elif verb == "began":
             self.command_pid = first
         elif verb == "over":
@@ -140,7 +144,7 @@ class GuardianClient:
     def start_command(
         self, path: str, argv: Sequence[str], env: Mapping[str, str], *, group: int, ignore: Collection[int]
     ) -> None:
-        """Have the guardian start a command in process group `group`, or in a new one if that is 0."""
+        """Have the guardian start a command in process group `group`. Group 0 means a new group."""
         ignored = [int(number) for number in ignore]
         variables = {os.fsencode(name): os.fsencode(value) for name, value in env.items()}
         arguments = [os.fsencode(argument) for argument in argv]
@@ -174,7 +178,7 @@ class GuardianClient:
             self._kill_and_clean_up()
 
     def _kill_and_clean_up(self) -> None:
-        # `pids` lacks the servers that other processes have restarted.
+        # Read the PIDs from the state files, because `pids` lacks the servers that other processes restarted.
         for path in self.directory.glob("*"):
             verb, pid = read_state(str(path))
             if verb == "started":
@@ -210,7 +214,7 @@ class GuardianClient:
 
 
 def throwaway_directory(file: Path) -> Path | None:
-    """Return the directory of the throwaway cluster whose topology is `file`, or None if it has none."""
+    """If `file` is the topology of a throwaway cluster, return that cluster's directory, or else None."""
     directory = Path(os.path.realpath(file)).parent
     return directory if directory.name.startswith(cleanup.DIRECTORY_PREFIX) else None
 
@@ -220,7 +224,7 @@ def _inheritable_fds() -> list[int]:
     inheritable = []
     for name in os.listdir("/dev/fd"):  # noqa: PTH208
         fd = int(name)
-        # The descriptor that was used to list /dev/fd is already closed.
+        # The list includes the descriptor that was used to read /dev/fd. It is closed by now, so skip it.
         with suppress(OSError):
             if fd > 2 and os.get_inheritable(fd):
                 inheritable.append(fd)
@@ -253,7 +257,8 @@ def find_command(name: str) -> str:
             return path
         if not reason:
             reason = "it is a directory" if is_directory else "permission denied"
-    if name and reason:  # an empty name finds the directories on PATH themselves
+    # An empty name counts as not found, although it matches the directories on PATH themselves.
+    if name and reason:
         raise _not_executable_error(name, reason)
     hint = "check its name; the command after -- is run without a shell"
     if " " in name:
@@ -303,7 +308,7 @@ def execute(
             raise _not_executable_error(command[0], reason)
         with suppress(BlockingIOError):
             for signum in os.read(wakeup_fd, 256):
-                # If the command has started, a signal from the terminal has already reached it.
+                # Do not forward a signal from the terminal to a started command, which has received it too.
                 from_terminal = signum in _TERMINAL_SIGNALS and _foreground_group() == os.getpgrp()
                 has_started = guardian.command_pid != 0
                 if from_terminal and has_started:

@@ -31,7 +31,8 @@ def install_command(*packages: str, force: bool = False) -> str:
 
 def reinstall_remedy() -> Remedy:
     """Return the fix for a missing or broken dependency."""
-    from importlib import metadata  # slower to import than all of the above
+    # This import is here because it takes longer than all imports at the top of the module.
+    from importlib import metadata
 
     try:
         requirements = metadata.requires("clusterboot") or ()

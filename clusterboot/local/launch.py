@@ -21,15 +21,18 @@ from clusterboot.local.binary import Binary
 from clusterboot.local.server import CONFIG, LOG, Server, check_ports, check_supported, is_answering
 
 _POLL_SECONDS = 0.01
-# Python warns about a running child process if nothing holds a reference to it.
+# Keep a reference to every child process, because Python warns if it discards one that is still running.
 _children: list[subprocess.Popen[bytes]] = []
+# A message quotes at most this many lines of a server's log.
 _MAX_LINES = 3
-# Redis 8.12 explains a missing setting in a single line of 580 characters.
+# Longer log lines are truncated. The limit fits the 580 characters in which Redis 8.12 explains a missing
+# setting.
 _MAX_CHARACTERS = 600
+# A disk with less free space than this counts as full.
 _MIN_FREE_BYTES = 1 << 20
 
-# As in "4711:M 21 Nov 2026 01:16:00.123 # Server initialized", whose level is #. Some errors have only the
-# text.
+# A log line looks like "4711:M 21 Nov 2026 01:16:00.123 # Server initialized", where # is the level. Some
+# errors are logged as text alone, without this prefix.
 _LOG_LINE = re.compile(
     r"(?:\d+:\w "  # PID and role
     r"\d+ \w+ \d{4} [\d:.]+ "  # date and time
@@ -42,11 +45,11 @@ _NOISE = ("WARNING", "***")
 # 6.2: "Could not create server TCP listening socket 127.0.0.1:7001: bind: Address already in use"
 # 7.0 and later: the same text after "Warning:", and also for the bus port
 _PORT_IN_USE = re.compile(r":(\d+): bind: Address already in use")
-# What a server logs if it was built without TLS: before Redis 7.2, and since.
+# A server that was built without TLS logs one of these two messages. The wording changed in Redis 7.2.
 _NO_TLS = re.compile(r"Failed finding TLS support|>>> 'tls-(port|ca-cert-file) .*\nBad directive")
 
 # A shell that waits for a line on stdin and then execs the server. If clusterboot dies first, the shell
-# exits. Its PID and start time survive the exec, so they can be recorded before the server exists.
+# exits. The server keeps the shell's PID and start time, so both can be recorded before the server exists.
 _GATED_EXEC = ("/bin/sh", "-c", 'read -r line && exec "$0" "$@" </dev/null')
 
 
@@ -68,7 +71,8 @@ def exited_problem(server: Server, status: int, offset: int = 0) -> Problem:
     lines = last_lines(log)
     output = f": {lines}" if lines else " with no output"
     hint = "fix servers.config (or 'run --set'), or choose another server"
-    # On a full disk, servers log only "can't update cluster config file", or nothing at all.
+    # Check for a full disk here, because the log does not name that cause. A server then logs only "can't
+    # update cluster config file", or nothing at all.
     outer_directory = server.directory.parent.parent  # the one that holds the cluster's directory
     if shutil.disk_usage(outer_directory).free < _MIN_FREE_BYTES:
         hint = f"free up space, because the disk that holds {outer_directory} is full"
@@ -76,11 +80,11 @@ def exited_problem(server: Server, status: int, offset: int = 0) -> Problem:
 
 
 def with_unprotected_bus(server: Server, offset: int = 0) -> Server | None:
-    """If `server` exited for lack of `BUS_PROTECTED_MODE`, return it with that setting, or else None.
+    """If `BUS_PROTECTED_MODE` made `server` exit, return the server with that setting off, or else None.
 
-    Redis 8.12 does not start without TLS on its bus, unless this setting allows it
-    (clusterBusPortProtectionUnmet in config.c). Other versions do not start if the setting is present, so it
-    is added only after a server has logged that it needs it.
+    Redis 8.12 starts without TLS on its bus only if this setting is off (clusterBusPortProtectionUnmet in
+    config.c). Other versions do not start if the setting is present. The setting is therefore added only
+    after a server has asked for it in its log.
     """
     setting_names = {name.lower() for name, _ in server.settings}
     if BUS_PROTECTED_MODE in setting_names:
@@ -135,7 +139,8 @@ def last_lines(log: str) -> str:
     return printable.rstrip(".")
 
 
-# Receives the processes in the same order as their servers, with None for any that has already died.
+# A callback that receives the new processes, in the order of their servers. A process that has already died
+# is None.
 OnStart = Callable[[Sequence[process.Process | None]], None]
 
 
@@ -150,9 +155,9 @@ class _StartedServer(NamedTuple):
 def start(binary: Binary, servers: Sequence[Server], *, timeout: float, record: OnStart) -> None:
     """Start `servers` together and wait until every one answers.
 
-    The servers outlive this process. `record` is called with their processes, in order, before any process
-    becomes a server. If clusterboot is killed before that, those processes exit. On any error, all servers
-    are stopped and the directories created here are removed.
+    The servers outlive this process. Each new process waits until `record` has been called with all of the
+    processes, and only then becomes a server. If clusterboot is killed before that, the waiting processes
+    exit. On any error, all servers are stopped and the directories created here are removed.
 
     Raises NodeFailed if a port is taken or a server dies, UsageError if the server does not support a
     setting, and OutOfTime if a server does not answer within `timeout` seconds.
@@ -177,7 +182,7 @@ def start(binary: Binary, servers: Sequence[Server], *, timeout: float, record: 
                     gate.write(b"\n")
 
     def check(server: Server) -> Server | Problem | None:
-        """Return None if it answers, a problem if it has died, and otherwise the server to wait for."""
+        """Return None if `server` answers, a problem if it has died, and otherwise the server to wait for."""
         launched = started[server.endpoint]
         status = launched.child.poll()
         if status is None:
@@ -200,7 +205,7 @@ def start(binary: Binary, servers: Sequence[Server], *, timeout: float, record: 
 
 
 def relaunch(binary: Binary, server: Server, record: OnStart) -> subprocess.Popen[bytes]:
-    """Start a server again with the config file that it has, and do not wait for it. See also `start`."""
+    """Restart a server with its existing config file, and do not wait for an answer. See also `start`."""
     started = _launch(binary, server)
     with suppress(BrokenPipeError), started.gate as gate:
         record([started.process])
@@ -247,8 +252,8 @@ def wait_for_servers(
 ) -> None:
     """Wait until all servers answer. Raises NodeFailed if any has died, and OutOfTime at the deadline.
 
-    `check` returns None if a server answers, a problem if it has died, and otherwise the server to wait for,
-    which `check` may have started in its place.
+    `check` returns None if a server answers, and a problem if the server has died. Otherwise, it returns the
+    server to wait for. That is either the same server or a replacement that `check` has started.
     """
     while True:
         states = [check(server) for server in silent]

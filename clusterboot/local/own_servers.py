@@ -1,7 +1,7 @@
 """The servers that clusterboot itself has started, which are the only ones that a fault may touch.
 
 They belong either to a throwaway cluster or to `up --spawn`. Any process of the same user can signal them.
-A throwaway cluster's server is restarted by its guardian, so that it is removed with the others.
+In a throwaway cluster, the guardian restarts a server, so that the guardian can later stop that server too.
 """
 
 from __future__ import annotations
@@ -40,13 +40,14 @@ from clusterboot.topology import Credential, Node, Topology
 State = Literal["running", "paused", "stopped"]
 
 _LOCK_FILE = "faults.lock"
-# Max seconds to wait for the guardian, or for `up --spawn` or `down` to release the record.
+# The limit in seconds for two waits: for the guardian to notice that a server has exited, and for another
+# command (`up --spawn` or `down`) to release the cluster's record.
 _WAIT_SECONDS = 5.0
 _POLL_SECONDS = 0.001
 
 
 class Saved(NamedTuple):
-    """The replication ID and offset at which a server saved its keys."""
+    """The replication ID (`history`) and the replication offset at which a server saved its keys."""
 
     history: str
     offset: int
@@ -93,7 +94,7 @@ class OwnServer(ABC):
 
     @property
     def addresses(self) -> set[str]:
-        """The addresses under which clients may know it."""
+        """The addresses that clients may use for this server."""
         settings = dict(self.server.settings)
         hosts = (
             self._node.host,
@@ -104,7 +105,7 @@ class OwnServer(ABC):
 
     @property
     def state(self) -> State:
-        """The state of its process, even if the test has signaled it directly."""
+        """The state of the server's process. It is accurate even if a test has sent its own signals."""
         current = self.find_process()
         if current is None or not process.is_running(current):
             return "stopped"
@@ -118,7 +119,7 @@ class OwnServer(ABC):
 
     @property
     def cluster_config(self) -> str:
-        """The nodes in its nodes.conf, which has the format of CLUSTER NODES. Empty if there is no file."""
+        """The node lines of its nodes.conf, in the format of CLUSTER NODES. Empty if there is no file."""
         with suppress(OSError):
             text = (self.directory / "nodes.conf").read_text(errors="replace")
             nodes, _, _ = text.partition("\nvars ")
@@ -127,7 +128,10 @@ class OwnServer(ABC):
 
     @property
     def saved(self) -> Saved | None:
-        """Where its replication ended, if a fault has saved its keys and it has taken no write since."""
+        """The replication ID and offset at which a fault saved the server's keys.
+
+        This is None if no fault has saved the keys, or if the server may have accepted writes since.
+        """
         with suppress(OSError, ValueError):
             history, offset = (self.directory / SAVED_OFFSET).read_text().split()
             return Saved(history=history, offset=int(offset))
@@ -140,10 +144,10 @@ class OwnServer(ABC):
         return saved.offset if saved else None
 
     def note_saved(self, saved: Saved | None) -> None:
-        """Record that its RDB file has all its keys, or with None, that it no longer does."""
+        """Record that the RDB file has all of the server's keys. Pass None once that is no longer true."""
         (self.directory / SAVED_OFFSET).unlink(missing_ok=True)
         if saved is not None:
-            with suppress(OSError):  # on a full disk, it counts as not saved
+            with suppress(OSError):  # if the disk is full, the keys count as not saved
                 (self.directory / SAVED_OFFSET).write_text(f"{saved.history} {saved.offset}")
 
     @property
@@ -156,15 +160,15 @@ class OwnServer(ABC):
 
     @property
     def has_keys_on_disk(self) -> bool:
-        """Whether it would start with keys, if only with those of its own last snapshot."""
+        """Whether the server would start with keys. They may be only the keys of its own last snapshot."""
         if self.has_all_keys_on_disk:
             return True
         return self._keeps_files and self._rdb_file.exists()
 
     def discard_old_keys(self) -> None:
-        """Delete an RDB file that nothing keeps current, because it would bring back deleted keys.
+        """Delete the RDB file if nothing keeps it current, because an old file would bring back deleted keys.
 
-        Even a server without persistence has one, after a fault has saved it or after a full sync.
+        Even a server without persistence can have an RDB file. Both a fault's SAVE and a full sync write one.
         """
         if self.saved_offset is None and not self._keeps_files:
             self._rdb_file.unlink(missing_ok=True)
@@ -195,7 +199,7 @@ class OwnServer(ABC):
         self._launch()
 
     def is_starting(self) -> bool:
-        """Return whether the server from `start` has yet to answer. Raises NodeFailed if it has exited."""
+        """After `start`, return True until the server answers. Raises NodeFailed if the server has exited."""
         status = self._exit_status()
         if status is not None:
             problem = launch.exited_problem(self.server, status, self._log_offset)
@@ -213,7 +217,8 @@ class _GuardedServer(OwnServer):
         return process.identify(pid, self.directory) if verb == "started" else None
 
     def _launch(self) -> None:
-        # The guardian ignores the request until it has noticed that the last process has exited.
+        # Wait until the guardian has noticed the exit of the previous process. Before that, the guardian
+        # would ignore the request to start the server.
         deadline = time.monotonic() + _WAIT_SECONDS
         while True:
             verb, _ = guardian.read_state(str(self.directory))
@@ -248,7 +253,7 @@ class _SpawnedServer(OwnServer):
 
     @property
     def _keeps_files(self) -> bool:
-        # The files also matter if the cluster's data is kept, even if the server's settings save nothing.
+        # If the cluster's data is kept, keep the files even if the server's settings turn persistence off.
         return self._data_kept or super()._keeps_files
 
     def _launch(self) -> None:
@@ -323,7 +328,10 @@ def _spawned_servers(
 
 
 def needs_healing(file: Path, topology: Topology, credentials: Mapping[str, Credential]) -> bool:
-    """Return whether a fault has stopped or paused a server, or any server of a throwaway cluster is down."""
+    """Return whether a server is stopped or paused because of a fault.
+
+    In a throwaway cluster, any stopped or paused server counts, whatever the cause.
+    """
     with suppress(ClusterbootError):
         for server in own_servers(file, topology, credentials).values():
             if server.state == "running":
@@ -343,7 +351,7 @@ def _foreign_error(names: Sequence[str]) -> Refused:
 
 @contextmanager
 def _open_requests(directory: Path) -> Iterator[int]:
-    """Yield the FIFO that a guardian reads. Raises Refused if it is not running."""
+    """Yield a descriptor for writing to the guardian's FIFO. Raises Refused if no guardian is running."""
     try:
         requests = os.open(directory / guardian.REQUESTS, os.O_WRONLY | os.O_NONBLOCK)
     except OSError as error:
@@ -356,7 +364,7 @@ def _open_requests(directory: Path) -> Iterator[int]:
 
 
 class FaultLock:
-    """Lets one fault at a time change a cluster. The system releases it if the process dies."""
+    """Lets one fault at a time change a cluster. The system releases the lock if its holder dies."""
 
     def __init__(self, servers: Mapping[str, OwnServer]) -> None:
         """Open the lock of the cluster that has these servers."""

@@ -79,8 +79,8 @@ def identify(pid: int, directory: Path) -> Process | None:
 def is_running(process: Process) -> bool:
     """Return whether this exact process is still running. On Linux, this also checks its working directory.
 
-    The PID alone could match an unrelated process, because containers that share a state directory can have
-    the same boot ID but separate PIDs.
+    Without the working directory, an unrelated process could match. Containers that share a state directory
+    can have the same boot ID, while each container assigns its own PIDs.
     """
     if not _exists(process):
         return False
@@ -116,7 +116,8 @@ def send_signal(process: Process, signum: int) -> None:
     with contextlib.suppress(ProcessLookupError, PermissionError):
         try:
             os.killpg(process.pid, signum)
-        except ProcessLookupError:  # it was restarted manually, in a shell's process group
+        except ProcessLookupError:
+            # The server leads no group, because it was restarted manually in a shell's process group.
             os.kill(process.pid, signum)
 
 
@@ -166,7 +167,8 @@ def _start_time_linux(pid: int) -> str | None:
 
 
 def _stat_fields(pid: int) -> list[str]:
-    # These follow the command, field 2, which is in parentheses and may contain any character.
+    """Return the fields of /proc/PID/stat that follow the command name, which is field 2."""
+    # The command name is in parentheses and may contain any character, so split at the last parenthesis.
     text = Path(f"/proc/{pid}/stat").read_text(errors="replace")
     _, _, after_command = text.rpartition(")")
     return after_command.split()
