@@ -5,8 +5,10 @@
         client.set("order:1", "tea")
 
 The cluster starts with the first test that uses it. Each pytest-xdist worker gets its own cluster. But if a
-topology file names a running cluster, the workers share it and take turns. Wherever clusterboot is installed,
-pytest imports this module on every run, so the rest of the package is imported only inside the fixtures.
+topology file names a running cluster, the workers share that cluster and take turns.
+
+This module imports the rest of the package only inside its functions. The reason is that pytest imports this
+module on every run, wherever clusterboot is installed.
 """
 
 from __future__ import annotations
@@ -36,7 +38,7 @@ _CONFIG_HELP = "a setting for all servers, as NAME=VALUE; can be repeated"
 
 
 def __getattr__(name: str) -> object:
-    """Provide `RedisCluster`, the type of the fixtures, only to the tests that import it."""
+    """Import `RedisCluster`, the type of the fixtures, only when a test asks for it."""
     if name != "RedisCluster":
         raise AttributeError(name)
     from clusterboot.api.cluster import RedisCluster
@@ -60,7 +62,8 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 class _Session(NamedTuple):
     """The session's cluster, or the `reason` why there is none.
 
-    `lock` is the lock on a shared cluster. Closing `stack` lets go of the cluster.
+    `lock` is the lock on a shared cluster. Closing `stack` stops a throwaway cluster, or disconnects from a
+    shared one.
     """
 
     cluster: RedisCluster | None
@@ -76,17 +79,18 @@ _SESSION = pytest.StashKey[_Session]()
 def pytest_runtest_protocol(item: pytest.Item) -> Iterator[None]:
     """Lock a shared cluster before the test starts, so that waiting does not use up the test's timeout."""
     fixture_names = getattr(item, "fixturenames", ())
-    # A skipped test needs no cluster, and a missing cluster may be why it is skipped.
+    # Do not open the session for a test with a skip mark. A skipped test needs no cluster, and it may be
+    # skipped because the cluster is missing.
     has_skip_mark = any(mark.name in ("skip", "skipif") for mark in item.iter_markers())
     needs_cluster = "redis_cluster" in fixture_names and not has_skip_mark
     if needs_cluster and _option(item.config, "topology"):
         _open_session(item.config)
     if lock := _session_lock(item.config):
         empties_cluster = "clean_redis_cluster" in fixture_names
-        # `request` can fetch any fixture.
+        # A test that takes `request` may use the cluster too, because `request` can fetch any fixture.
         may_use_cluster = "redis_cluster" in fixture_names or "request" in fixture_names
         if empties_cluster or may_use_cluster:
-            # pytest-xdist workers have no terminal.
+            # pytest-xdist workers have no terminal, so they wait for the lock without a notice.
             terminal = item.config.pluginmanager.get_plugin("terminalreporter")
             notify = terminal.write_line if terminal else None
             lock.acquire(exclusive=empties_cluster, notify=notify)
@@ -185,9 +189,10 @@ def _option(config: pytest.Config, name: str) -> str | None:
 def _path_option(config: pytest.Config, name: str) -> str | None:
     """Return an option's value as an absolute path, or as a bare name to look up on PATH.
 
-    A relative path is resolved against the current directory, or against the ini file's directory if it comes
-    from that file. If nothing exists there, pytest's root directory is tried next. The last place tried is
-    whichever of the current directory and the ini file's directory has not been tried yet.
+    A relative path is looked up in three directories, and the first match is used. For an option on the
+    command line, the order is the current directory, pytest's root directory, and the ini file's directory.
+    For an option in the ini file, the order is reversed. If the path exists in none of these directories, it
+    is resolved against the first.
     """
     text = _option(config, name)
     if text is None:
@@ -198,7 +203,7 @@ def _path_option(config: pytest.Config, name: str) -> str | None:
     root = config.rootpath
     ini_dir = _ini_directory(config)
     argument = config.getoption(f"redis_cluster_{name}")
-    # An option in the ini file's `addopts` looks like one on the command line.
+    # Search the ini file's `addopts` too, because pytest reports its options as command-line options.
     is_from_ini = argument is None or any(argument in word for word in config.getini("addopts"))
     directories = (ini_dir, root, current_dir) if is_from_ini else (current_dir, root, ini_dir)
     # Avoid Path.expanduser, which may raise.

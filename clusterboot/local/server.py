@@ -24,11 +24,12 @@ from clusterboot.local.settings import Setting, merge_settings, unquote
 CONFIG = "server.conf"
 LOG = "log"
 PIDFILE = "server.pid"
-# Exists while a server's RDB file has all of its keys, and holds its replication offset (see `own_servers`).
+# A fault writes this file after it has saved all of a server's keys to the RDB file. The file holds the
+# server's replication ID and offset, and is removed when the server runs again (see `own_servers`).
 SAVED_OFFSET = "saved-offset"
 _MAX_PORT = 65535
-# In the setting "user", any word after the username may be a password, unless it is short or starts like a
-# rule.
+# In the setting "user", any word after the username may be a password. The exceptions are words of fewer than
+# four characters, and words that start like an ACL rule.
 _POSSIBLE_PASSWORD = re.compile(
     r"(?<= )"  # after a space
     r"[^-+~&%( ]"  # not the first character of an ACL rule
@@ -46,8 +47,8 @@ class Server:
     """A server to start. `host` is a loopback IP address. A `bus_port` of None means port + 10000.
 
     `directory` is created if it does not exist. A server that finds a nodes.conf in it restarts as the same
-    node. `settings` override the defaults in `configuration`. With `tls`, its port accepts only TLS, and
-    `settings` name its certificates.
+    node. `settings` override the defaults in `configuration`. With `tls`, the server's port accepts only TLS,
+    and `settings` must name the certificates.
     """
 
     name: str
@@ -90,7 +91,8 @@ class Server:
             name, _, value = line.partition(" ")  # --set allows a space in the name
             if may_be_secret(name):
                 secrets.append(value.strip())
-            if name.lower() == "user":  # servers also repeat the one word that they reject
+            if name.lower() == "user":
+                # Mask single words too, because a server also logs the one word that it rejects.
                 secrets += _POSSIBLE_PASSWORD.findall(value)
         nonempty = [secret for secret in secrets if secret]
         # Longest first, because a shorter secret may be part of a longer one.
@@ -98,7 +100,7 @@ class Server:
 
     @property
     def configuration(self) -> tuple[Setting, ...]:
-        """The settings in its config file. By default it has no persistence and binds to its own address."""
+        """The settings for its config file. By default, the server has no persistence and binds to `host`."""
         fixed = {"port": str(self.port)}
         if self.tls:
             fixed = {"port": "0", "tls-port": str(self.port)}  # port 0 turns off connections without TLS
@@ -123,7 +125,7 @@ class Server:
         descriptor = os.open(self.directory / CONFIG, flags, 0o600)
         with os.fdopen(descriptor, "w") as file:
             for name, value in self.configuration:
-                # Only an empty value is quoted: save "60 1" is two arguments.
+                # Quote only an empty value. Others may hold several arguments, such as 60 1 for "save".
                 arguments = value or '""'
                 file.write(f"{name} {arguments}\n")
 
@@ -134,7 +136,8 @@ class Server:
         message = f"its {port_kind} {port} is in use on {self.host}."
         hint = "stop the process that is listening on it, or choose another port"
         if not is_listening(self.host, port):
-            # An outgoing connection has the port, or a socket in TIME-WAIT that had no SO_REUSEADDR.
+            # The port is held either by an outgoing connection, or by a socket in TIME-WAIT that was opened
+            # without SO_REUSEADDR.
             message = f"nothing is listening on its {port_kind} {port} on {self.host}, but the system is "
             message += "still holding the port for a recent or outgoing connection."
             hint = "retry in a minute, or choose another port"
@@ -158,11 +161,12 @@ def read_config(directory: Path) -> list[Setting]:
 
 
 def prepare_restart(directory: Path) -> None:
-    """Remove from a stopped server's directory what would be wrong once it runs again."""
-    # `spawned.decode` could read a stale PID from the file after a crash.
+    """Clear stale state from a stopped server's directory before the server restarts."""
+    # Remove the PID file, because `spawned.decode` could read a stale PID from it after a crash.
     (directory / PIDFILE).unlink(missing_ok=True)
-    # A replica saves its primary's epoch, which Redis 6.2 loads as its own. CLUSTER FAILOVER TAKEOVER then
-    # gets no new epoch, and the nodes never agree (clusterBumpConfigEpochWithoutConsensus).
+    # Reset a replica's epoch in nodes.conf. A replica saves its primary's epoch there, and on Redis 6.2 it
+    # loads that epoch as its own. CLUSTER FAILOVER TAKEOVER would then get no new epoch, and the nodes would
+    # never agree (clusterBumpConfigEpochWithoutConsensus).
     with suppress(OSError):
         nodes_file = directory / "nodes.conf"
         new_file = directory / "nodes.new"
@@ -216,11 +220,12 @@ def check_supported(binary: Binary, servers: Sequence[Server]) -> None:
 def check_ports(servers: Sequence[Server]) -> None:
     """Raise NodeFailed with every port that `servers` cannot bind. A server would report only the first."""
     problems: list[Problem] = []
-    owners: dict[tuple[str, int], str] = {}
+    owner_by_address: dict[tuple[str, int], str] = {}
     for server in servers:
         for port, port_kind in zip(server.ports, ("port", "bus port"), strict=True):
             claimant = f"the {port_kind} of {server.name}"
-            owner = owners.setdefault((server.host, port), claimant)  # the first to claim a port owns it
+            # The first claimant of a port owns it.
+            owner = owner_by_address.setdefault((server.host, port), claimant)
             if owner != claimant:
                 message = f"its {port_kind} {port} is also {owner}."
                 hint = "give one of the nodes different ports"
@@ -263,12 +268,16 @@ def is_listening(host: str, port: int) -> bool:
     try:
         socket.create_connection((host, port), timeout=1.0).close()
     except OSError as error:
-        return not isinstance(error, ConnectionRefusedError)  # a listener with a full queue does not answer
+        # Only a refusal shows that nothing listens. A listener with a full queue does not answer at all.
+        return not isinstance(error, ConnectionRefusedError)
     return True
 
 
 def is_answering(server: Server) -> bool:
-    """Return whether this server answers, even with an error. Raises NodeFailed if another has its port."""
+    """Return whether this server answers, even with an error.
+
+    Raises NodeFailed if a different server answers on its port.
+    """
     reply = ""
     with suppress(OSError):
         connection = send(server.endpoint, server.directory, "INFO server", timeout=1.0)
@@ -292,7 +301,8 @@ def send(endpoint: Endpoint, directory: Path, command: str, timeout: float) -> s
     with suppress(OSError):
         config = dict(read_config(directory))
     if "requirepass" in config:
-        # Inline commands use the same quoting as config files (sdssplitargs in sds.c).
+        # Send the password with its quotes. Inline commands use the same quoting as config files
+        # (sdssplitargs in sds.c).
         command = f"AUTH {config['requirepass']}\r\n{command}"
     connection = socket.create_connection(endpoint, timeout)
     if config.get("tls-port") == str(endpoint.port):
@@ -302,11 +312,11 @@ def send(endpoint: Endpoint, directory: Path, command: str, timeout: float) -> s
 
 
 def _with_tls(connection: socket.socket, config: Mapping[str, str]) -> socket.socket:
-    """Start TLS, with the certificate in a server's `config` if it has one. Raises OSError."""
+    """Start TLS. If the server's `config` names a certificate, present it as the client's. Raises OSError."""
     import ssl
 
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    # The server is on loopback, and callers recognize it by its reply.
+    # Do not verify the server's certificate. The server is on loopback, and callers identify it by its reply.
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
     prefix = "tls-client" if "tls-client-cert-file" in config else "tls"
@@ -314,7 +324,8 @@ def _with_tls(connection: socket.socket, config: Mapping[str, str]) -> socket.so
     key = config.get(f"{prefix}-key-file")
     passphrase = config.get(f"{prefix}-key-file-pass", "")
     if cert and key:
-        with suppress(OSError, ValueError):  # it is needed only with tls-auth-clients yes
+        # Continue without the certificate if it cannot be loaded. Only "tls-auth-clients yes" requires it.
+        with suppress(OSError, ValueError):
             context.load_cert_chain(
                 certfile=unquote(cert), keyfile=unquote(key), password=unquote(passphrase)
             )

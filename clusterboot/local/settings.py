@@ -13,9 +13,11 @@ Setting = tuple[str, str]
 
 
 def merge_settings(defaults: Iterable[Setting], overrides: Iterable[Setting]) -> tuple[Setting, ...]:
-    """Return `defaults` with `overrides`. A name's overrides replace all of its defaults, in their place.
+    """Return `defaults` with `overrides` applied.
 
-    Within either, a repeatable setting keeps all of its values, and any other setting only the last.
+    If both have a setting, the values in `overrides` replace all of its default values, and the setting keeps
+    its position. A name may also occur several times within one argument. A repeatable setting then keeps all
+    of its values, and any other setting keeps only its last value.
     """
     values_by_name: dict[str, list[str]] = {}
     for settings in (defaults, overrides):
@@ -33,9 +35,9 @@ def merge_settings(defaults: Iterable[Setting], overrides: Iterable[Setting]) ->
 
 
 def with_module_paths(settings: Iterable[Setting], directories: Sequence[Path]) -> tuple[Setting, ...]:
-    """Make the path of each module absolute, if it is in one of `directories`.
+    """Make the path in each "loadmodule" setting absolute, if the module is in one of `directories`.
 
-    A server would look for a relative path in its own directory, which is empty.
+    A server would resolve a relative path against its own data directory, which is empty.
     """
     resolved = []
     for name, value in settings:
@@ -64,7 +66,7 @@ def quote_path(path: Path) -> str:
 
 
 def unquote(value: str) -> str:
-    """Return the argument in a setting's value; the reverse of `quote_path`."""
+    """Return a setting's value without its quotes and escapes. This is the reverse of `quote_path`."""
     if not value.startswith('"'):
         return value.strip("'")
     inside_quotes = value[1:-1]

@@ -33,9 +33,9 @@ def stop_order(
     Replicas stop first, so that none can be elected and no primary waits for a replica. Raises NodeFailed or
     Refused with every reason not to stop the servers.
 
-    `others_died` means that other servers in the cluster have died. In that case, a replica whose link is
-    down must keep running. It may have the only copy of the keys, because its dead primary would come back
-    empty.
+    `others_died` means that other servers in the cluster have died. In that case, a replica that has lost the
+    link to its primary must keep running. That replica may have the only copy of the keys, because its dead
+    primary would come back empty.
     """
     replicas: list[SpawnedNode] = []
     primaries: list[SpawnedNode] = []
@@ -113,13 +113,13 @@ def save_and_stop(nodes: Sequence[SpawnedNode], deadline: float) -> None:
 
 
 def _wait_for_exit(node: SpawnedNode, deadline: float) -> None:
-    # Once the deadline has passed, `_seconds_left` returns `_POLL_SECONDS`.
+    # Compare with `_POLL_SECONDS` instead of 0, because `_seconds_left` never returns less than that.
     while node.running and _seconds_left(deadline) > _POLL_SECONDS:
         time.sleep(_POLL_SECONDS)
 
 
 def exited_cleanly(node: SpawnedNode) -> bool:
-    """Return whether a server has shut down cleanly. It removes its PID file only after it has saved."""
+    """Return whether a server has shut down cleanly. A server removes its PID file only after saving."""
     if node.running:
         return False
     return not (node.directory / PIDFILE).exists()

@@ -77,11 +77,11 @@ def server_for(
     Each of the default settings below is applied only if its name is in `optional`.
     """
     optional_defaults = {
-        # Without this, other nodes take the node's address from its packets. Their source address is
-        # 127.0.0.1 for all of 127.0.0.0/8, and has the wrong address family if some nodes use IPv6.
+        # Without this setting, other nodes would use the source address of this node's packets. That address
+        # is 127.0.0.1 for every node in 127.0.0.0/8. If some nodes use IPv6, it also has the wrong family.
         "cluster-announce-ip": node.host,
-        # CI runners find a job's leftover processes by their environment, which the process title would
-        # overwrite (spt_init in setproctitle.c).
+        # Setting the process title would overwrite the server's environment (spt_init in setproctitle.c).
+        # CI runners need that environment to find the processes that a job has left behind.
         "set-proc-title": "no",
         # `launch.with_unprotected_bus` adds this only if a server needs it. It is listed here so that
         # `difference_warnings` does not report it as a change.
@@ -90,7 +90,8 @@ def server_for(
     defaults = {name: value for name, value in optional_defaults.items() if name in optional}
     if tls := topology.tls:
         defaults.update(spawned_files(tls, root).settings)
-        if tls.ca is None:  # the client's certificate, if it has one, is from an unknown CA
+        if tls.ca is None:
+            # Do not ask clients for a certificate. If a client has one, it is from an unknown CA.
             defaults["tls-auth-clients"] = "no"
     overrides = {}
     if appendonly := dict(topology.servers.config).get("appendonly"):
@@ -121,10 +122,10 @@ def plan_starts(
 
     `running` has the addresses of the servers that are currently running.
     """
-    nodes = {node.endpoint: node for node in cluster.nodes}
+    node_by_endpoint = {node.endpoint: node for node in cluster.nodes}
 
     def start_mode(server: Server) -> StartMode:
-        node = nodes.get(server.endpoint)
+        node = node_by_endpoint.get(server.endpoint)
         if node is None:
             return "new"
         if server.endpoint in running:
@@ -144,7 +145,7 @@ def difference_warnings(
     A running server keeps the settings that it was started with, even if the topology has changed since.
     `recorded` has the servers in the cluster's record, and `passwords` maps node names to passwords.
     """
-    running = {server.endpoint: server for server in recorded if server.running}
+    running_by_endpoint = {server.endpoint: server for server in recorded if server.running}
     command = topology.servers.command
     wanted_binary = command
     if command:
@@ -152,7 +153,7 @@ def difference_warnings(
             wanted_binary = locate(command)
     names_by_difference = defaultdict(list)
     for node in nodes:
-        server = running.get(Endpoint(node.host, node.port))
+        server = running_by_endpoint.get(Endpoint(node.host, node.port))
         if server is None:
             continue
         are_binaries_known = wanted_binary is not None and server.binary != ""
@@ -162,7 +163,8 @@ def difference_warnings(
         with suppress(OSError):
             old_lines = _unquoted(read_config(server.directory))
             root = server.directory.parent
-            # An optional setting that the server was started without is no difference.
+            # Expect an optional default only if the server was started with that setting. A missing optional
+            # default is not reported as a difference.
             old_names = {name for name, _ in old_lines}
             wanted = server_for(topology, node, root, passwords.get(node.name), optional=old_names)
             wanted_lines = _unquoted(wanted.configuration)
@@ -212,10 +214,12 @@ def check_aof_enabled(servers: Iterable[Server]) -> None:
 def link_saved_keys(binary: Binary, server: Server, *, killed: bool) -> None:
     """Make a server load its saved keys, even if its version or its file settings have changed.
 
-    With appendonly on, a server ignores its RDB file and loads only its AOF, which may be missing or stale.
-    So the RDB file is hard-linked to the name that the server will load. It also keeps its old name, in case
-    the server fails to start. An existing AOF is used as is if it may have the latest keys, that is, if the
-    server was killed or already had appendonly on.
+    The RDB file is hard-linked to the name that the server will load. The file also keeps its old name, in
+    case the server fails to start. With appendonly on, the link gets the name of the AOF. Such a server
+    ignores its RDB file and loads only its AOF, which may be missing or stale.
+
+    No link is made if the server will load an existing AOF that may have the latest keys. The AOF may have
+    them if the server was killed, or if appendonly was already on.
     """
     with suppress(FileNotFoundError):
         old = _FILE_DEFAULTS | _read_settings(server.directory)

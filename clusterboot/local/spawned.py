@@ -1,7 +1,7 @@
 """The records of spawned clusters: their servers, their topology file, and their directories.
 
-A record is a JSON file in the state directory (see `disk.records`) that identifies each server's process.
-Whether that process is still running is checked on every use.
+A record is a JSON file in the state directory (see `disk.records`). It identifies each server's process. A
+record does not say whether the process is still running, so that is checked on every use.
 """
 
 from __future__ import annotations
@@ -31,8 +31,8 @@ _NODE_FIELDS = {"name": str, "host": str, "port": int, "binary": str, "version":
 class SpawnedNode(NamedTuple):
     """A recorded server. Its `process` may have exited (see `running`).
 
-    `process` is None if the server has not been started since its directory was created or its keys were
-    saved. `binary` and `version` are empty if they are unknown.
+    `process` is None in two cases: the server has never been started, or it has saved its keys and has not
+    been restarted since. `binary` and `version` are empty if they are unknown.
     """
 
     name: str
@@ -65,15 +65,15 @@ class SpawnedNode(NamedTuple):
 
     @property
     def stopped_by_fault(self) -> bool:
-        """Whether a fault has saved its keys, and then killed or paused it."""
+        """Whether a fault has saved the server's keys, and then killed or paused the server."""
         return os.path.exists(self.directory / SAVED_OFFSET)  # noqa: PTH110 - never raises
 
 
 class SpawnedCluster(NamedTuple):
     """All servers that were spawned for one topology file.
 
-    `data_kept` means that their data directories stay until 'down' runs without --keep-data. It is set once
-    'down --keep-data' has stopped the servers, or if their settings make them write to disk.
+    `data_kept` means that their data directories stay until 'down' runs without --keep-data. It is set when
+    'down --keep-data' stops the servers. It is also set if the servers' settings turn persistence on.
     """
 
     name: str
@@ -85,12 +85,15 @@ class SpawnedCluster(NamedTuple):
 
     @property
     def in_use(self) -> bool:
-        """Whether it is running or kept. If not, it is only directories left after a crash or a reboot."""
+        """Whether the cluster's data is kept, a server is running, or a fault has stopped a server.
+
+        A cluster that is not in use consists only of the directories that a crash or a reboot left behind.
+        """
         return self.data_kept or any(node.running or node.stopped_by_fault for node in self.nodes)
 
     @property
     def log_pattern(self) -> str:
-        """A shell pattern that matches its servers' logs, whose full paths are too long for one line."""
+        """A shell pattern that matches the servers' logs. The full paths would be too long for one line."""
         if not self.nodes:
             return ""
         cluster_directory = self.nodes[0].directory.parent
@@ -100,7 +103,8 @@ class SpawnedCluster(NamedTuple):
             root = "~/" + shlex.quote(str(below_home))
         else:
             root = shlex.quote(str(cluster_directory.parent))
-        # The digest at the end of the name is unique, so * can replace the rest, except for a leading dot.
+        # The directory's name ends in a unique digest, so * can replace the rest of the name. A leading dot
+        # must stay, because * does not match it.
         dot = "." if cluster_directory.name.startswith(".") else ""
         _, _, digest = cluster_directory.name.rpartition("-")
         return f"{root}/{dot}*-{digest}/*/{LOG}"
@@ -143,9 +147,12 @@ def local_nodes(nodes: Iterable[Node]) -> list[Node]:
 def cluster_key(file: Path, nodes: Iterable[Node]) -> str:
     """Return the key of the cluster that was or will be spawned for a topology file.
 
-    The key is normally the real path that the file had when the cluster was spawned, so it does not change if
-    the file is moved. If a new file at that path lists none of the cluster's servers, it needs a different
-    key, which is the path plus its node addresses. The key for stdin also includes the addresses.
+    The key is normally the real path that the file had when the cluster was spawned. The key stays the same
+    if the file is moved later.
+
+    A new file at that path may list none of the cluster's servers. If the cluster is still in use, the new
+    file gets a different key: the path followed by the addresses of its nodes. The key for a topology from
+    stdin always includes the addresses.
     """
     nodes = tuple(nodes)
     path = STDIN if str(file) == STDIN else str(file.resolve())
@@ -175,7 +182,11 @@ def _listed_servers(nodes: Iterable[Node], cluster: SpawnedCluster) -> set[Endpo
 
 
 def _has_moved(cluster: SpawnedCluster, nodes: Iterable[Node]) -> bool:
-    """Return whether `nodes` lists all of the cluster's servers, and its recorded file lists none of them."""
+    """Return whether the cluster's topology file has moved, and is now the file that lists `nodes`.
+
+    Two conditions must hold. First, `nodes` includes all of the cluster's servers. Second, the file at the
+    recorded path is gone or lists none of the servers.
+    """
     with suppress(ClusterbootError):
         lists_all_servers = len(_listed_servers(nodes, cluster)) == len(cluster.nodes)
         if not lists_all_servers:
@@ -188,7 +199,7 @@ def _has_moved(cluster: SpawnedCluster, nodes: Iterable[Node]) -> bool:
 
 
 def record_key_by_name(name: str) -> str | None:
-    """Return the key of the cluster with this name or file, or None. Raises UsageError if it is ambiguous."""
+    """Return the key of the cluster with this name or file, or None. Raises UsageError if several match."""
     path = Path(name).absolute()
     clusters, _ = _read_clusters()
     keys = [key for key, cluster in clusters.items() if cluster.name == name or cluster.file == path]
@@ -262,7 +273,8 @@ def _encode_node(node: SpawnedNode) -> dict[str, Any]:
 def decode(key: str, data: dict[str, Any]) -> SpawnedCluster:
     """Return the cluster that a record describes. Raises Refused if the record is corrupt.
 
-    Directories are computed rather than read, so that no record can point outside the state directory.
+    The servers' directories are computed, and not read from the record. That way, no record can point outside
+    the state directory.
     """
     root = records.servers_directory(key)
     try:
@@ -303,7 +315,7 @@ def _decode_node(entry: Any, root: Path, boot: str) -> SpawnedNode:
         return server
     if recorded_process is None:
         return server._replace(process=unrecorded_process)
-    # It may have been restarted with a different version, so its binary and version are now unknown.
+    # The server may have been restarted with a different binary, so its binary and version are now unknown.
     return server._replace(process=unrecorded_process, binary="", version="")
 
 
@@ -317,9 +329,9 @@ def _typed_field(data: Any, name: str, kind: type) -> Any:
 def _from_pidfile(directory: Path, exited_pid: int | None) -> process.Process | None:
     """Find a running server through its PID file, in case its PID is not on record.
 
-    That happens if the server was restarted manually, or if an early version of clusterboot was killed.
-    `exited_pid` is the recorded PID of the server that has exited. It is ignored, because any other process
-    may have reused it.
+    The PID is not on record if the server was restarted manually, or if an early version of clusterboot was
+    killed. `exited_pid` is the recorded PID of the server that has exited. If the PID file still holds that
+    PID, the result is None, because any other process may have reused the PID.
     """
     try:
         pid = int((directory / PIDFILE).read_text())

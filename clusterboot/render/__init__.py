@@ -1,6 +1,7 @@
 """All output: results, problems and progress as text, JSON, a shell script and diagrams.
 
-The text functions append to a given `page.Page`. `github`, `json`, `script` and `words` do not import rich.
+The functions that produce text append it to the `page.Page` that they are given. The modules `github`,
+`json`, `script` and `words` do not import rich.
 """
 
 from __future__ import annotations

@@ -16,16 +16,16 @@ from clusterboot.events import Event, Looked, Reporter
 if TYPE_CHECKING:
     from clusterboot.render.reporter import Clock, RunReporter
 
-# The screen opens after at most this long, when a user may start to wonder if the run is stuck.
+# The screen opens after at most this many seconds. A longer wait could make the run look stuck.
 _MAX_DELAY_SECONDS = 1.0
-# Usually the first poll of the nodes finishes sooner. The screen then opens this long after that poll, while
-# the next steps are being sent.
+# The first poll of the nodes usually finishes before that limit. The screen then opens this many seconds
+# after the poll, while the next steps are being sent.
 _AFTER_LOOK_SECONDS = 0.01
 
 
 @contextmanager
 def deferred_reporter(open_screen: Callable[[Clock], RunReporter]) -> Iterator[Reporter]:
-    """Yield a reporter that buffers events with their times, until it calls `open_screen`."""
+    """Yield a reporter that buffers events and their times, and shows them once it calls `open_screen`."""
     # The functions below share these variables and `timer`.
     unshown: deque[tuple[float, Event]] = deque()  # each event with the time when it happened
     screen: RunReporter | None = None  # until it is opened
@@ -33,7 +33,7 @@ def deferred_reporter(open_screen: Callable[[Clock], RunReporter]) -> Iterator[R
     loop = asyncio.get_running_loop()
 
     def event_time() -> float:
-        """Return when the event that is being shown happened, or the current time if there is none."""
+        """Return the time of the event that is being shown. Between events, return the current time."""
         if not unshown:
             return time.monotonic()
         happened_at, _ = unshown[0]
@@ -46,10 +46,13 @@ def deferred_reporter(open_screen: Callable[[Clock], RunReporter]) -> Iterator[R
         while unshown:
             _, event = unshown[0]
             screen(event)
-            unshown.popleft()  # only now, because `event_time` reads it
+            # Remove the event only after it is shown, because `event_time` reads its time from the queue.
+            unshown.popleft()
 
     def on_timer() -> None:
-        with suppress(ImportError):  # a broken installation; the final `open_and_flush` raises it
+        # An ImportError means a broken installation. Ignore it here, because the final call to
+        # `open_and_flush` raises it again.
+        with suppress(ImportError):
             open_and_flush()
 
     timer = loop.call_later(_MAX_DELAY_SECONDS, on_timer)

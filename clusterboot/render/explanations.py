@@ -10,7 +10,8 @@ _PAGE = Path(__file__).parents[1] / "explain.md"
 _PARAGRAPH_END = r"\n|\Z"
 _LIST_ITEM = r"- |\d+\. "
 _TABLE_QUOTE_OR_HEADING = r"[|>#]"
-# A single line break and the indent after it, unless the paragraph ends there or another block begins.
+# A single line break and the indent after it. This does not match where a paragraph ends, or before a list
+# item, a table, a quote or a heading.
 _BREAK_WITHIN_PARAGRAPH = rf"(?<!\n)\n(?!{_PARAGRAPH_END}|{_LIST_ITEM}|{_TABLE_QUOTE_OR_HEADING}) *"
 _LINK_TO_ENTRY = r"\[`(.*?)`\]\(#.*?\)"  # [`code`](#anchor)
 _LINK_TO_PAGE = r"\[\S+\.md\]\(\.\./(.*?)\)"  # [json.md](../docs/json.md)
@@ -30,10 +31,10 @@ _MARKDOWN_TO_TEXT = (
     (_INLINE_CODE, r"'\1'"),
     (_ESCAPED_PIPE, "|"),
 )
-# Entries are matched against the plain text. A short one is a table row:
+# The patterns below match entries after the page has been converted to text. A short entry is a table row:
 #   | 'code' | message<br>message | text |
 _ROW_ENTRY = r"^\| '(?P<row_code>[a-z-]+…?)' \| (?P<row_messages>.+?) \| (?P<row_text>.+) \|$"
-# Any other has a heading:
+# Any other entry has a heading:
 #   ### 'code'
 #   > message
 #   text
@@ -46,7 +47,10 @@ _ENTRY = f"(?m){_ROW_ENTRY}|{_HEADING_ENTRY}"  # either form; with (?m), ^ and $
 
 
 class Entry(NamedTuple):
-    """The explanation of a code. `messages` use … for variable parts, and `text` ends with the next step."""
+    """The explanation of a problem code.
+
+    In `messages`, … stands for the parts that vary. `text` ends with what the user should do next.
+    """
 
     code: str
     chapter: str
@@ -55,7 +59,7 @@ class Entry(NamedTuple):
 
     @property
     def code_prefix(self) -> str:
-        """The prefix of all codes that share this entry (`topology-…`), or empty for a single code."""
+        """The prefix of all codes that share this entry, such as "topology-". Empty for a single code."""
         return self.code.removesuffix("…") if self.code.endswith("…") else ""
 
 
@@ -84,7 +88,7 @@ def _entry(match: re.Match[str], chapter: str, page: str) -> Entry:
         messages = re.findall(r"> (.*?)(?:<br>)?\n", match["quote"])
         text = match["text"].strip()
     for anchor in re.findall(r"\[below\]\(#(.*?)\)", text):
-        # The linked section belongs to this entry.
+        # Append the linked section to the text, because that section belongs to this entry.
         text = text.replace(f"[below](#{anchor})", "below")
         text += f"\n\n{_section(page, anchor)}"
     return Entry(code=code, chapter=chapter, messages=tuple(messages), text=text)

@@ -1,4 +1,4 @@
-"""The words for a cluster before and after a run, which the terminal and the job summary share."""
+"""Describe a cluster before and after a run. The terminal and the job summary share these descriptions."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def headline(result: UpResult) -> str:
 
 
 def summary(forecast: Forecast) -> str:
-    """Return "6 nodes, 3 → 6 primaries, 3 → 0 replicas; 8,192 slots move"."""
+    """Return a summary such as "6 nodes, 3 → 6 primaries, 3 → 0 replicas; 8,192 slots move"."""
     before = _counts(forecast.before, forecast.down)
     after = _counts(forecast.after, forecast.down)
     counts = []
@@ -42,7 +42,7 @@ def summary(forecast: Forecast) -> str:
 
 
 def _counts(places: Places, down: frozenset[str]) -> tuple[int, int, int]:
-    """Count nodes, primaries and replicas. A node that is down has a role only while it owns slots."""
+    """Count nodes, primaries and replicas. The role of a node that is down counts only if it owns slots."""
     roles = [place.role for name, place in places.items() if place.slots or name not in down]
     return len(places), roles.count("primary"), roles.count("replica")
 
@@ -56,10 +56,12 @@ def _other_changes(forecast: Forecast) -> Iterator[str]:
     replaced_count = min(len(removed), len(added))
     if replaced_count:
         yield f"{count_of(replaced_count, 'node is', 'nodes are')} replaced"
-    # The replica that takes over, by the name of the primary that it replaces.
-    successors = {step.peer: step.node for step in forecast.steps if isinstance(step, Failover | TakeOver)}
-    if successors:
-        yield f"{count_of(len(successors), 'replica takes', 'replicas take')} over"
+    # A primary's successor is the replica that takes over from it.
+    successor_by_primary = {
+        step.peer: step.node for step in forecast.steps if isinstance(step, Failover | TakeOver)
+    }
+    if successor_by_primary:
+        yield f"{count_of(len(successor_by_primary), 'replica takes', 'replicas take')} over"
     moved_replicas = 0
     for name in before.keys() & after.keys():
         old_primary = before[name].primary
@@ -67,7 +69,7 @@ def _other_changes(forecast: Forecast) -> Iterator[str]:
         if not old_primary or not new_primary:
             continue  # it is a primary before or after the run
         # A replica that follows its primary's successor stays in its shard.
-        shard_primary = successors.get(old_primary, old_primary)
+        shard_primary = successor_by_primary.get(old_primary, old_primary)
         if new_primary != shard_primary:
             moved_replicas += 1
     if moved_replicas:
@@ -116,7 +118,10 @@ def _describe_after(forecast: Forecast, name: str, balanced: BalanceTotals | Non
 
 
 def share_of(by: Balance, amounts: Mapping[str, int], name: str) -> str:
-    """Return a primary's amount and its share of the total: "1.2 GB (33%)". Load shows only the share."""
+    """Return a primary's amount and its share of the total, such as "1.2 GB (33%)".
+
+    If `by` is "load", only the share is returned.
+    """
     if name not in amounts:
         return ""
     amount = amounts[name]

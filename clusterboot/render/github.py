@@ -22,8 +22,8 @@ _MAX_ARROWS = 500
 _MAX_TEXT = 50_000
 MAX_ROWS = 200
 _MAX_DIAGRAM_NODES = 60  # a diagram of hundreds of nodes is unreadable
-# In bytes. GitHub rejects a step's entire summary if it exceeds 1 MiB (AttachmentSizeLimit in
-# FileCommandManager.cs), and the step's other output needs room too.
+# GitHub rejects a step's entire summary if it exceeds 1 MiB (AttachmentSizeLimit in FileCommandManager.cs).
+# This limit is lower, to leave room for the step's other output.
 MAX_SUMMARY_BYTES = 1_000_000
 _NO_DIAGRAMS = ("", "The diagrams are omitted because they would be too large.")
 _STATE_LABELS = {"ok": "ok", "fail": "cluster_state:fail", "away": "does not answer", None: ""}
@@ -81,7 +81,7 @@ def required_limits(diagram: str) -> str | None:
 
 
 def plan_diagram(result: ValidateResult) -> str:
-    """Return the diagram of a plan for fresh nodes: a box for each zone, solid arrows for the MEETs."""
+    """Return the diagram of a plan for fresh nodes. Each zone is a box, and each MEET is a solid arrow."""
     places = result.placement.places
     zones = group_pairs((node.zone, node.name) for node in result.topology.nodes)
     arrows = [(meet.node, "-->|MEET|", meet.peer) for meet in result.plan.meets]
@@ -97,26 +97,27 @@ def _flowchart(
 ) -> str:
     """Return a diagram of nodes and their slots, with one box per zone.
 
-    A node whose slots are empty shows only its name. An arrow is its start, its Mermaid syntax and its end.
+    A node without slots shows only its name. Each arrow is a tuple of three strings: the node where it
+    starts, its Mermaid syntax, and the node where it ends.
     """
-    ids = {name: f"n{number}" for number, name in enumerate(slots_by_node)}
-    labels = {}
+    id_by_node = {name: f"n{number}" for number, name in enumerate(slots_by_node)}
+    label_by_node = {}
     for name, ranges in slots_by_node.items():
-        labels[name] = _escape_label(name)
+        label_by_node[name] = _escape_label(name)
         if ranges:
-            labels[name] += f"<br/>{ranges}"
+            label_by_node[name] += f"<br/>{ranges}"
     if not zones:
         zones = {None: list(slots_by_node)}  # None holds the nodes that are in no zone
     lines = ["flowchart LR"]
     for index, (zone, names) in enumerate(zones.items()):
-        boxes = [f'  {ids[name]}["{labels[name]}"]' for name in names]
+        boxes = [f'  {id_by_node[name]}["{label_by_node[name]}"]' for name in names]
         if zone is None:
             lines += boxes
         else:
             lines.append(f'  subgraph z{index}["{_escape_label(zone)}"]')
             lines += [f"  {box}" for box in boxes]
             lines.append("  end")
-    lines += [f"  {ids[start]} {arrow} {ids[end]}" for start, arrow, end in arrows]
+    lines += [f"  {id_by_node[start]} {arrow} {id_by_node[end]}" for start, arrow, end in arrows]
     return "\n".join(lines) + "\n"
 
 
@@ -181,7 +182,7 @@ def _markdown(result: UpResult, errors: Sequence[Problem], max_rows: int, diagra
 def _cluster_state(result: UpResult) -> str:
     if result.ready:
         return "Ready"
-    # The verdict of a run that only forms a mesh can be ready although the cluster is not.
+    # If a run only forms a mesh, `verdict.ready` means that the mesh is complete. The cluster is not Ready.
     return "a full mesh" if result.verdict.ready else "not Ready"
 
 
@@ -223,7 +224,7 @@ def _node_table(result: UpResult, max_rows: int) -> list[str]:
 
 
 def _diagrams(result: UpResult) -> Sequence[str]:
-    """Return two diagrams: the primaries with arrows to their replicas, and the MEETs between nodes."""
+    """Return the Markdown for two diagrams. One links primaries to their replicas, and one shows MEETs."""
     planned = result.forecast
     places = planned.after if planned else {row.name: row for row in result.nodes}
     slots_known = planned is None or planned.slots_known
@@ -237,7 +238,7 @@ def _diagrams(result: UpResult) -> Sequence[str]:
         meets = result.plan.meets
     else:
         sent = [done.step for done in result.steps if isinstance(done.step, Meet)]
-        meets = tuple(dict.fromkeys(sent))  # one arrow for a MEET that was sent again
+        meets = tuple(dict.fromkeys(sent))  # a MEET that was sent again gets only one arrow
     meeting_nodes = []
     for meet in meets:
         meeting_nodes += [meet.node, meet.peer]

@@ -1,7 +1,8 @@
 """Groups problems that differ only in their node, so that text output shows each of them once.
 
-A group keeps its first problem's sentence and lists the other nodes after it. That works for any message,
-whereas a plural sentence would need a second wording for each. JSON keeps one problem per node.
+A group shows the message of its first problem, and then lists the other nodes. That works for any message.
+Naming all nodes in one sentence would require a plural version of every message. JSON output is not grouped,
+and keeps one problem per node.
 """
 
 from __future__ import annotations
@@ -14,7 +15,8 @@ from clusterboot.base.wording import count_of
 from clusterboot.errors import Problem
 from clusterboot.render.words import format_advice, join_names
 
-_MAX_NAMES = 50  # in an annotation or a job summary
+# An annotation or a job summary lists at most this many other nodes for a problem.
+_MAX_NAMES = 50
 _IPV4 = r"\d+(?:\.\d+){3}"
 _IPV6 = r"[\da-f]*:[\da-f:.]+"
 _AT_HOST_AND_PORT = r" at \S+:\d+"
@@ -26,7 +28,7 @@ _WORD_END = r"(?=[.,:;]?(?!\S))"  # punctuation may follow the word
 
 
 class Group(NamedTuple):
-    """A problem, and the other nodes that have it too, as their own messages name them."""
+    """A problem, and the other nodes that have it too. Each node is written as in its own message."""
 
     problem: Problem
     other_nodes: tuple[str, ...]
@@ -53,22 +55,23 @@ def group_problems(problems: Iterable[Problem]) -> list[Group]:
     problems_by_key: dict[object, dict[str, Problem]] = {}
     for problem in problems:
         before, mention, after = _split_at_node(problem)
-        # Keep a problem without a node apart from the same sentence about a node.
+        # Never group a problem that has no node with a problem that has one, even if their text is the same.
         scope = "no node" if mention == "" else "node"
         key = (problem.code, problem.location, before, scope, after, format_advice(problem))
-        by_node = problems_by_key.setdefault(key, {})
-        by_node.setdefault(mention, problem)  # of a node's repeats, the first is kept
+        problem_by_node = problems_by_key.setdefault(key, {})
+        problem_by_node.setdefault(mention, problem)  # if a node has the problem twice, keep the first
     groups = []
-    for by_node in problems_by_key.values():
-        first_node, *other_nodes = by_node
-        groups.append(Group(problem=by_node[first_node], other_nodes=tuple(other_nodes)))
+    for problem_by_node in problems_by_key.values():
+        first_node, *other_nodes = problem_by_node
+        groups.append(Group(problem=problem_by_node[first_node], other_nodes=tuple(other_nodes)))
     return groups
 
 
 def _split_at_node(problem: Problem) -> tuple[str, str, str]:
     """Return the text before the node's first mention, that mention, and the text after it.
 
-    If the message has no mention to split at, all of it comes first, followed by the node's name, if any.
+    If the message cannot be split, the result is the whole message, the node's name and "". For a problem
+    without a node, that name is "" too.
     """
     message = problem.message
     node = problem.node
@@ -78,7 +81,8 @@ def _split_at_node(problem: Problem) -> tuple[str, str, str]:
     mention = re.search(_WORD_START + name_and_address + _WORD_END, message)
     if mention is None:
         return message, node, ""
-    # In a sentence about two nodes, readers take the other nodes as replacements for its subject.
+    # Split a sentence about two nodes only if this node is its subject. Readers assume that the nodes after
+    # "Same on" take the place of the subject.
     is_subject = mention.start() == 0
     if problem.peer and not is_subject:
         return message, node, ""

@@ -25,8 +25,8 @@ SCHEMA_VERSION = 1
 
 Document = dict[str, Any]
 
-# These characters are valid in JSON, but terminals act on some of them, line readers split at others, and a
-# lone surrogate cannot be encoded as UTF-8.
+# `dumps` escapes these characters, although they are valid in JSON. Terminals act on some of them, and
+# programs that read lines split at others. A lone surrogate cannot be encoded as UTF-8.
 _UNSAFE_CHARACTERS = re.compile(
     "[\x7f-\xa0\xad\u0600-\u0605\u061c\u180e\u200b-\u200f\u2028-\u202f\u2060-\u206f\ufeff\ufff9-\uffff"
     "\ud800-\udfff\U000e0000-\U000e0fff]"
@@ -84,7 +84,7 @@ _EMPTY_RESULT: Mapping[str, Document] = {
 
 
 def dumps(doc: Document, *, one_line: bool = False) -> str:
-    """Return a document as UTF-8 text with nothing that terminals or CI runners act on."""
+    """Return a document as UTF-8 text. Anything that terminals or CI runners would act on is escaped."""
     text = json.dumps(doc, ensure_ascii=False, indent=None if one_line else 2, allow_nan=False)
     text = _UNSAFE_CHARACTERS.sub(_as_json_escape, text)
     return escape_ci_commands(text)
@@ -123,7 +123,7 @@ def validate(result: results.ValidateResult, command: str = "validate") -> Docum
 
 
 def validate_files(files: Sequence[tuple[str, Document]]) -> Document:
-    """Return the document of `validate` for several files; `files` holds each file's own document."""
+    """Return the document of `validate` for several files. `files` pairs each file with its own document."""
     documents = [{"file": file, **document} for file, document in files]
     status = worst_exit(Exit(document["exit"]) for document in documents)
     merged = _document("validate", status=status, **_EMPTY_RESULT["validate"])
@@ -279,7 +279,7 @@ def migrate(
     result: MigrateResult, source: str, target: str | None, errors: Sequence[Problem] = ()
 ) -> Document:
     """Return the document of `migrate`, with the `errors` that stopped it."""
-    # It has all the keys of a restore.
+    # Start with the document of `restore`, because the document of `migrate` has all of the same fields.
     document = restore(result.copy, source=[source], target=target, errors=errors)
     document["command"] = "migrate"
     pause_seconds = result.pause_seconds
@@ -330,7 +330,10 @@ def explain(entries: Sequence[Entry]) -> Document:
 
 
 def problem(reported: Problem) -> Document:
-    """Return an error, warning or reason. `file`, `line` and `column` are null unless it is in a file."""
+    """Return the JSON object for an error, a warning or a reason.
+
+    Its `file`, `line` and `column` are null unless the problem is located in a file.
+    """
     location = reported.location._asdict() if reported.location else _NO_LOCATION
     server_steps = reported.server_steps
     if server_steps:
@@ -352,13 +355,13 @@ def step(planned: Step | Restart) -> Document:
 
 
 def nodes(rows: Sequence[results.NodeRow], topology: Topology) -> list[Document]:
-    """Return the nodes' current state. Unknown fields of a node that did not answer are null."""
-    zones = {node.name: node.zone for node in topology.nodes}
+    """Return the nodes' current state. If a node did not answer, its unknown fields are null."""
+    zone_by_node = {node.name: node.zone for node in topology.nodes}
     field_names = _NODE_FIELDS.split()
     documents = []
     for row in rows:
         document = _fields(row, *field_names)
-        document["zone"] = zones.get(row.name)
+        document["zone"] = zone_by_node.get(row.name)
         documents.append(document)
     return documents
 
