@@ -98,16 +98,17 @@ def test_several_sources_can_move_slots_to_an_empty_target(forbids_bumps: bool) 
 
 async def test_a_failover_that_another_move_notices_is_not_forgotten() -> None:
     model, _ = filled(range(10), ())
-    source, target, *_ = model.views()
+    views = model.views()
     mover = Mover(model, lambda event: None)
 
     async def let_another_move_notice(primaries: Iterable[View]) -> bool:
         mover.failed_over = True
         return False
 
-    mover._members = Successors(model, model.views(), mover.report)
+    mover._members = Successors(model, views, mover.report)
     mover._members.wait_if_dead = let_another_move_notice
-    await mover._has_recovered(source, target, NodeFailed(Problem("cluster-down", "the cluster is down.")))
+    failed = NodeFailed(Problem("cluster-down", "the cluster is down."))
+    await mover._has_recovered(views["n0"], views["n1"], failed)
     assert mover.failed_over
 
 
