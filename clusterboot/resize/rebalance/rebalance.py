@@ -153,7 +153,7 @@ class Rebalance(NoRebalance):
 
     async def _take_over(self, goal: Goal) -> Goal:
         """Replace lost primaries with their replicas, and start over with the remaining members."""
-        assert self._takeover_stage is not None, "only TakingOver produces this goal"
+        assert self._takeover_stage is not None, "only TakeoverStage produces this goal"
         await self._takeover_stage.promote_replicas(_takeover_steps(goal))
         self._run.deadline.note_progress()
         return await first_goal(self._run)
