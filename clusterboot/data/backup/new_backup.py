@@ -150,8 +150,8 @@ def _is_partial(name: str) -> bool:
     final_name = name.removesuffix(_PARTIAL_SUFFIX)
     if final_name in (MANIFEST_FILE, TOPOLOGY_FILE):
         return True
-    shard_number = final_name.removesuffix(".rdb")
-    return shard_number.isdigit()
+    shard_number, _, extension = final_name.partition(".")
+    return shard_number.isdigit() and extension == "rdb"
 
 
 def _sync_directory(directory: Path) -> None:
