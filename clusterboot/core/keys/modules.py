@@ -71,14 +71,10 @@ async def module_refusals(fleet: Asker, source: View, target: View, slots: Slots
 async def _find_module_type(fleet: Asker, view: View, slots: Slots) -> str:
     """Return the type of a module key in `slots`, or "" if there is none."""
     [info] = await fleet.ask(view.name, _INFO_KEYSIZES)
-    counted = 0
-    for histogram in _HISTOGRAM.findall(as_text(info)):
-        for bucket in histogram.split(","):
-            _size, _, count = bucket.partition("=")
-            counted += to_int(count)
+    native_keys = _count_histogram_keys(as_text(info))
     _, keys_by_database = parse_info(info)
-    total = sum(keys_by_database.values())
-    all_keys_are_native = total > 0 and counted >= total
+    total_keys = sum(keys_by_database.values())  # also 0 if the node rejects this INFO command
+    all_keys_are_native = total_keys > 0 and native_keys >= total_keys
     if all_keys_are_native:
         return ""
     moving = frozenset(slots)
@@ -93,6 +89,16 @@ async def _find_module_type(fleet: Asker, view: View, slots: Slots) -> str:
                     return module_type
             note_progress()
     return ""
+
+
+def _count_histogram_keys(info: str) -> int:
+    """Return the number of keys in all histograms of INFO keysizes."""
+    total = 0
+    for histogram in _HISTOGRAM.findall(info):
+        for bucket in histogram.split(","):
+            _size, _, count = bucket.partition("=")
+            total += to_int(count)
+    return total
 
 
 def first_module_type(types: Iterable[str]) -> str:

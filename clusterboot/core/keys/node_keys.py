@@ -65,7 +65,6 @@ async def ask_in_db(
         for command in commands:
             with_asking += (ASKING, command)
         sent = with_asking
-    # Database 0 is used without SELECT, which needs an extra permission.
     replies = await fleet.ask(name, *in_database(database, *sent), timeout=timeout, pacing=pacing)
     for index, reply in enumerate(replies):
         if isinstance(reply, Rejected) and reply.command not in ("MIGRATE", "RESTORE-ASKING"):
@@ -125,8 +124,8 @@ async def count_keys(fleet: Asker, view: View, slots: Slots) -> dict[int, int]:
     totals: Counter[int] = Counter()
     note_progress = progress_counter("count", view.name, *view.databases)
 
-    def add(slots: Iterable[int], replies: Iterable[Reply]) -> None:
-        counts = zip(slots, replies, strict=True)
+    def add(batch: Iterable[int], replies: Iterable[Reply]) -> None:
+        counts = zip(batch, replies, strict=True)
         totals.update({slot: keys for slot, keys in counts if isinstance(keys, int) and keys})
         note_progress()
 
@@ -157,7 +156,7 @@ async def count_keys_by_db(fleet: Asker, view: View, slots: Slots) -> dict[int, 
 def in_database(database: int, *commands: Command) -> tuple[Command, ...]:
     """Wrap `commands` so that they run in `database` and leave the connection in database 0."""
     if database == 0:
-        return commands
+        return commands  # avoid SELECT, which needs an extra permission
     return (("SELECT", str(database)), *commands, ("SELECT", "0"))
 
 
@@ -170,7 +169,7 @@ async def visible_counts(fleet: Asker, view: View, slots: Iterable[int]) -> list
     totals = [0] * len(commands)
     for database in used_databases(view):
         replies = await ask_or_raise(fleet, view.name, *in_database(database, *commands))
-        counts = [reply for reply in replies if isinstance(reply, int)]  # without the replies to SELECT
+        counts = [reply for reply in replies if isinstance(reply, int)]  # drops the "OK" of each SELECT
         totals = [total + count for total, count in zip(totals, counts, strict=True)]
     return totals
 
@@ -244,12 +243,14 @@ async def iter_keys(
     """
     note_progress = progress_counter("list", name, database, slots)
     crowded = {slot for slot in slots if keys.get(slot, 0) > _MAX_LISTED_KEYS}
+    # First list the other slots with GETKEYSINSLOT, one group of slots per pipeline.
     remaining = [slot for slot in slots if keys.get(slot) and slot not in crowded]
+    keys_per_group = max(size, _KEYS_PER_LISTING)
     while remaining:
-        max_keys = max(size, _KEYS_PER_LISTING)
-        group = leading_slots(remaining[:_BATCH_SLOTS], keys, limit=max_keys)
+        group = leading_slots(remaining[:_BATCH_SLOTS], keys, limit=keys_per_group)
         del remaining[: len(group)]
-        replies = await ask_in_db(fleet, name, database, *getkeys_commands(group, _MAX_LISTED_KEYS))
+        commands = getkeys_commands(group, max_keys=_MAX_LISTED_KEYS)
+        replies = await ask_in_db(fleet, name, database, *commands)
         note_progress()
         listed: list[str] = []
         for reply in replies:
@@ -257,6 +258,7 @@ async def iter_keys(
         for part in batches(listed, size):
             yield list(part)
             note_progress()
+    # Then scan the whole database for the keys in the crowded slots.
     if crowded:
         async for batch in scan(fleet, name, database, count=min(size, _KEYS_PER_LISTING)):
             note_progress()

@@ -55,9 +55,10 @@ async def _count_on_node(fleet: Asker, view: View) -> int:
         # `_count_once` is skipped.
         upper_bound = sum(await node_keys.visible_counts(fleet, view, other_slots))
     for _ in range(_COUNT_ROUNDS):
-        if upper_bound:
-            count = await _count_once(fleet, view)
-            upper_bound = min(upper_bound, count)
+        if upper_bound == 0:
+            break
+        count = await _count_once(fleet, view)
+        upper_bound = min(upper_bound, count)
     return upper_bound
 
 
@@ -75,13 +76,13 @@ async def _count_once(fleet: Asker, view: View) -> int:
         if database != 0:
             replies = replies[1:-1]  # without the replies to SELECT
         size_reply, *count_replies = replies
-        if isinstance(size_reply, int):
-            keys = size_reply
+        if isinstance(size_reply, int):  # the reply to DBSIZE
+            total_keys = size_reply
         else:
             _, keys_by_database = parse_info(size_reply)
-            keys = keys_by_database.get(database, 0)
-        accessible = sum(reply for reply in count_replies if isinstance(reply, int))
-        unserved += max(0, keys - accessible)
+            total_keys = keys_by_database.get(database, 0)
+        accessible_keys = sum(reply for reply in count_replies if isinstance(reply, int))
+        unserved += max(0, total_keys - accessible_keys)
     return unserved
 
 
@@ -139,13 +140,15 @@ async def keys_elsewhere_problems(
             for (slot, new_owner), reply in zip(batch, replies, strict=True):
                 if isinstance(reply, Rejected):
                     return [explain_reply(reply, node)]
-                if reply:
+                if reply:  # the number of keys in the slot
                     keys_phrase = f"keys in slot {slot}, which is unassigned and would go to {new_owner}"
                     remedy = "assign the slot to the node that has its keys"
                     consequence = "would no longer find them"
                     return [_elsewhere_refusal(node, new_owner, keys_phrase, consequence, remedy)]
         if not foreign_slots or not unserved_keys.get(node):
             return []
+        # The node shows no keys in these slots, but it may be hiding some. Their slots are unknown, so the
+        # message names the first of the new owners.
         _, new_owner = foreign_slots[0]
         keys_phrase = f"{count_of(unserved_keys[node], 'key')} in slots that it does not own, "
         keys_phrase += f"and unassigned slots would go to {new_owner}"

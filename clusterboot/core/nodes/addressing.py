@@ -106,11 +106,11 @@ def address_contradictions(topology: Topology, views: Views) -> Iterator[Problem
 def _announce_refusals(node: Node, announce: Announce, view: View) -> Iterator[Problem]:
     bus_port = announce.bus_port or node.bus_port
     expected = {ANNOUNCE_IP: announce.host, ANNOUNCE_PORT: announce.port, ANNOUNCE_BUS_PORT: bus_port}
-    announced = announced_values(view)
+    announced = announced_values(view)  # "" if the node announces nothing, None if unknown
     announces_no_ip = announced[ANNOUNCE_IP] == ""
     if announces_no_ip and _may_be_equal(view.ip, announce.host):
         del announced[ANNOUNCE_IP]  # not a contradiction: other nodes use the source address of its packets
-    wrong = {}
+    wrong = {}  # by setting, what the node announces instead of the expected value
     for setting, value in announced.items():
         if value is None or not expected[setting]:
             continue  # the node's value is unknown, or the topology has none
@@ -154,6 +154,7 @@ def _announced_port(view: View, setting: str, listed_port: int) -> str | None:
 
 def setting_name(setting: str, view: View) -> str:
     """Return the name of `setting` on a node: the TLS client port has a separate setting."""
+    # `me.port` is the port for clients such as clusterboot, so they use TLS if that is the TLS port.
     has_tls_port = view.config.get("tls-port", "0") != "0"
     clients_use_tls = has_tls_port and view.me.port == peer_port(view, tls=True)
     uses_tls = clients_use_tls or bus_has_tls(view)
@@ -235,6 +236,7 @@ def unusable_announcements(topology: Topology, views: Views) -> Iterator[Problem
 
 
 def _public_addresses(node: Node, view: View) -> Iterator[_Address]:
+    """Yield a node's addresses for other nodes (port and bus port), then any that only clients are given."""
     announced = announced_values(view)
     host = announced[ANNOUNCE_IP]
     port = to_int(announced[ANNOUNCE_PORT] or "")
@@ -263,6 +265,8 @@ def _public_addresses(node: Node, view: View) -> Iterator[_Address]:
 
 
 def _shared_address_refusals(nodes: Iterable[Node], views: Views) -> Iterator[Problem]:
+    """Yield a refusal for each group of nodes that share one or more addresses."""
+    # For each address, the nodes that are expected there, by process.
     nodes_at: defaultdict[_Address, dict[str, Node]] = defaultdict(dict)
     for node in nodes:
         view = views[node.name]
@@ -271,6 +275,7 @@ def _shared_address_refusals(nodes: Iterable[Node], views: Views) -> Iterator[Pr
             # that is listed twice is a separate problem.
             process = view.run_id or view.id
             nodes_at[address].setdefault(process, node)
+    # Regroup, so that nodes that share several addresses get only one refusal.
     shared_addresses: defaultdict[tuple[Node, ...], list[_Address]] = defaultdict(list)
     for address, node_by_process in nodes_at.items():
         sharers = tuple(node_by_process.values())
@@ -293,13 +298,17 @@ def _shared_address_refusals(nodes: Iterable[Node], views: Views) -> Iterator[Pr
 
 
 def _unique_address_remedy(nodes: Sequence[Node], settings: Sequence[str], views: Views) -> Remedy:
-    """Return the problem fields (hint, commands) that give each of `nodes` its own address."""
+    """Return the problem fields (hint, commands) that give each of `nodes` its own address.
+
+    `settings` has the setting of each shared address, in the order of `_public_addresses`. So if the first is
+    for a hostname or a client IP, the nodes share only addresses that are given to clients.
+    """
     view = views[nodes[-1].name]  # one node stands for all, because they announce the same address
     ip_settings = {node.name: {ANNOUNCE_IP: views[node.name].ip} for node in nodes}
     if settings[0] == ANNOUNCE_HOSTNAME:
         hint = f"give each node its own {ANNOUNCE_HOSTNAME}, or redirect clients to IP addresses, "
         hint += _PERSIST_HINT
-        command = call_line(ip_settings.keys(), f"CONFIG SET {ENDPOINT_TYPE} ip")
+        command = call_line(ip_settings.keys(), f"CONFIG SET {ENDPOINT_TYPE} ip")  # the names of `nodes`
         return {"hint": hint, "commands": (command,)}
     if settings[0] == _CLIENT_IP:
         return {"hint": f"give each node its own {_CLIENT_IP} or its own client port, {_PERSIST_HINT}"}
@@ -348,4 +357,5 @@ def _lacks_port(view: View) -> bool:
     """
     if view.me.port or bus_has_tls(view):
         return False
+    # Its own line has port 0, so None here means that CONFIG shows no announced port either.
     return announced_values(view)[ANNOUNCE_PORT] is None

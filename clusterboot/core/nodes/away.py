@@ -61,8 +61,8 @@ class AwayNode(NamedTuple):
     def is_only_copy(self, views: Views) -> bool:
         """Whether it is a primary without replicas, so that no node would sync from it."""
         owns_slots = bool(self.lines) and all(line.slots for line in self.lines)
-        has_rivals = any(line.slots & views.served_slots for line in self.lines)
-        if not owns_slots or has_rivals:
+        others_serve_its_slots = any(line.slots & views.served_slots for line in self.lines)
+        if not owns_slots or others_serve_its_slots:
             return False
         return not any(line.primary_id == self.id for line in views.lines)
 
@@ -79,8 +79,7 @@ class AwayNode(NamedTuple):
         """Return the replicas that have keys and would sync from any server at this node's address."""
         at_risk = []
         for view in views.values():
-            is_waiting_with_keys = view.key_count > 0 and not view.in_sync
-            if not is_waiting_with_keys:
+            if view.key_count == 0 or view.in_sync:
                 continue
             if view.me.primary_id == self.id or any(may_dial(view, line) for line in self.lines):
                 at_risk.append(view)

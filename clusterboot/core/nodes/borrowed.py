@@ -165,6 +165,7 @@ def encode_mark(original: Settings) -> str | None:
 
 def _unpack(mark: str) -> dict[str, str]:
     """Return the original values that are packed into `mark`; empty if it is not a mark."""
+    # Decode the number as each kind in turn, least significant digit first, until nothing is left over.
     for base, fields in _MARK_KINDS:
         original = {}
         rest = to_int(mark) - base
@@ -248,8 +249,8 @@ def original_timers(view: View, config: Settings) -> dict[str, str]:
     `repl-diskless-load` are omitted if the user has changed them from the default. `repl-diskless-load` is
     also omitted on Redis, because changing it helps only on Valkey.
     """
-    marked = decode_mark(config) or {}
-    reverted = original_settings(config)
+    marked = decode_mark(config) or {}  # only the original values that the mark stores
+    reverted = original_settings(config)  # all settings, as they would be after a revert
     switches = [NO_FAILOVER]
     if view.kind == "valkey" or DISKLESS_LOAD in marked:
         switches.append(DISKLESS_LOAD)
@@ -273,6 +274,7 @@ def originals_to_pin(config: Settings, **wanted: bool) -> dict[str, str]:
     if NODE_TIMEOUT in marked:
         already_pinned.discard(SYNC_DELAY)  # a boost lowered the delay, so it gets reverted, not pinned
     original = {}
+    # `_SYNC_MARK` has a field for every setting that can be pinned, so it stands for all kinds of mark here.
     for option, setting in _PINS.items():
         is_needed = wanted.get(option) or setting in already_pinned
         fits_mark = setting in reverted and reverted[setting] in _SYNC_MARK[setting]
@@ -286,7 +288,8 @@ def originals_to_pin(config: Settings, **wanted: bool) -> dict[str, str]:
 def lowered_values(original: Settings, timeout: float, high: int = 0) -> dict[str, str] | None:
     """Return the settings that lower a node to `timeout` ms, or None if `original` does not fit into a mark.
 
-    The timeout is capped at the node's original timeout or at `high`, whichever is higher.
+    The timeout is capped at the node's original timeout or at `high`, whichever is higher. `high` is the high
+    timeout of a large or busy cluster (`timeouts`) in ms, or 0 if none is in use.
 
     The result includes a setting even if the node already has that value, because another run may be
     reverting the setting at the same moment. That way, whenever the node's timeout is low, its mark is set
@@ -328,6 +331,7 @@ def pinned_values(original: Settings, config: Settings, cpu_value: str) -> dict[
     stats = config.get(SLOT_STATS, "")
     new_stats = stats if has_cpu_stats(config) else with_cpu_stats(stats, cpu_value)
     pinned = {**_RUN_VALUES, SLOT_STATS: new_stats, BARRIER: mark}
+    # Start by reverting all that is borrowed now, then override that for the settings to pin.
     values = values_to_revert(config)
     for setting in original:
         values[setting] = pinned[setting]
@@ -393,7 +397,7 @@ def mark_repair_values(original: Settings, config: Settings) -> dict[str, str]:
     borrowed = [setting for setting in original if setting != BARRIER and _is_borrowed(setting, config)]
     to_revert = {setting: original[setting] for setting in borrowed if config[setting] != original[setting]}
     if config.get(BARRIER) == encode_mark(original):
-        to_revert[BARRIER] = original[BARRIER]
+        to_revert[BARRIER] = original[BARRIER]  # the barrier still has this run's mark, not a user's value
     # The mark of a lowered node must store all timers. Any other mark stores only what is still pinned.
     to_store = original if NODE_TIMEOUT in original else to_revert
     mark = encode_mark({**to_store, BARRIER: config.get(BARRIER, "")})
@@ -408,6 +412,8 @@ def no_boost_reason(topology: Topology, views: Views, *, wanted: bool, replicas:
 
     There is never a boost near live nodes: with low timers, a joining node can fail over a primary that is
     merely slow. If the cluster will have replicas, elections must be turned off, which requires Redis 5.0.
+
+    `wanted` is whether the run's options allow a boost, and `replicas` is whether the run attaches replicas.
     """
     if not wanted or not topology.boost:
         return "turned off"
@@ -444,6 +450,7 @@ def mark_from_record(view: View, record: Settings) -> dict[str, str] | None:
         return {}  # it is no longer lowered, so there is nothing to set
     recorded_config = {**view.config, **record, BARRIER: view.config[BARRIER]}
     original = original_timers(view, recorded_config)
+    # A node that is lowered without a mark needs the same repair as a node whose mark is no longer valid.
     return mark_repair_values(original, view.config)
 
 

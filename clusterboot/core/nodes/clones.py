@@ -69,16 +69,16 @@ def same_id_refusal(
 
     Servers at the `hidden` addresses do not answer clusterboot, or answer without a run_id.
     """
-    silent = [address for address in hidden if address not in clones]
+    only_hidden = [address for address in hidden if address not in clones]
     servers = [_describe_server(node.name, node)]
     servers += [_describe_server(str(address), view) for address, view in clones.items()]
-    servers += [f"{address} (does not answer clusterboot)" for address in silent]
-    copies = [str(address) for address in (*clones, *silent)]
-    # Advise stopping a clone that is silent or has no more keys than `node`. So on a tie, the server in the
+    servers += [f"{address} (does not answer clusterboot)" for address in only_hidden]
+    copies = [str(address) for address in (*clones, *only_hidden)]
+    # Advise stopping a clone that is hidden or has no more keys than `node`. So on a tie, the server in the
     # topology keeps running. Uptime cannot decide, because an original that has restarted has a lower uptime
     # than its copy.
     no_larger = [address for address, view in clones.items() if view.key_count <= node.key_count]
-    stoppable = no_larger + silent
+    stoppable = no_larger + only_hidden
     if stoppable:
         client = redis_cli_line(stoppable[0].host, stoppable[0].port, auth, tls)
         stop_command = f"{client} SHUTDOWN SAVE"

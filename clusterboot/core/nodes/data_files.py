@@ -108,7 +108,8 @@ class Persistence(NamedTuple):
         # If the node had keys, the earlier run has at least tried SAVE. So a node that was flushed and has
         # not tried SAVE was already empty. Treat it as such, because its files may have the flushed keys.
         has_tried_save = "cmdstat_save" in self.info
-        if self.has_executed("flushall", "flushdb") and not has_tried_save:
+        was_already_empty = self.has_executed("flushall", "flushdb") and not has_tried_save
+        if was_already_empty:
             return self.commands_after_reset
         return (REWRITE_AOF,) if self.has_aof else (SAVE,)
 

@@ -39,11 +39,12 @@ def find_disputes(views: Views) -> list[Dispute]:
             continue
         former = primaries[line.id]
         if line.slots == former.me.slots:
-            continue
+            continue  # the line is up to date
         for owner, slots in _rejected_owners(line, former, primaries.values()):
+            move = (owner.name, former.name, slots)
+            # A line does not say which nodes have reported it, so search for them.
             for view in views_without_fix:
                 if line in view.peers:
-                    move = (owner.name, former.name, slots)
                     dissenters_by_move.setdefault(move, set()).add(view.name)
     disputes = []
     for (owner_name, former_name, slots), names in dissenters_by_move.items():

@@ -27,20 +27,20 @@ def last_copy_reason(former: Collection[str], views: Views) -> str | None:
     former_epoch = min(line.epoch for line in views.lines if line.id in former)
     newest_first = sorted(views.lines, key=lambda line: -line.epoch)
     newer_owners = [line.id for line in newest_first if line.slots and line.epoch > former_epoch]
-    candidates = list(dict.fromkeys(newer_owners))  # without repeats, in order
-    if any(node_id not in views.name_by_id for node_id in candidates):
+    candidate_ids = list(dict.fromkeys(newer_owners))  # without repeats, in order
+    if any(node_id not in views.name_by_id for node_id in candidate_ids):
         return "a node that may have replaced it is down"
-    successor_ids = candidates[: len(former)]  # at most one per former primary
+    candidates = [views[views.name_by_id[node_id]] for node_id in candidate_ids]
+    successors = candidates[: len(former)]  # at most one per former primary
+    successor_ids = candidate_ids[: len(former)]
     for view in views.values():
         # Also check the successors' replicas for a restart. Such a replica may have been the new primary
         # first. If it restarted, it passed on only the data that survived the restart.
-        if view.id in candidates or view.me.primary_id in successor_ids:
+        if view.id in candidate_ids or view.me.primary_id in successor_ids:
             heard_at = [view.last_heard[node_id] for node_id in former if node_id in view.last_heard]
             if any(seconds < _AT_START_SECONDS for seconds in heard_at):
                 return f"{view.name} has restarted since it last heard from it"
-    candidate_views = [views[views.name_by_id[node_id]] for node_id in candidates]
-    successors = candidate_views[: len(former)]
-    reassigned = any("given_slots" in view.info for view in candidate_views)
+    reassigned = any("given_slots" in view.info for view in candidates)  # see `took_over`
     lacks_successor = len(successors) < len(former)
     have_data = all(took_over_with_data(view, views) for view in successors)
     is_doubtful = reassigned or lacks_successor or _is_suspiciously_empty(successors, views)
@@ -63,8 +63,7 @@ def _is_suspiciously_empty(successors: Sequence[View], views: Views) -> bool:
     # If another shard is empty as well, the cluster may just have few keys.
     is_sparse = any(not view.key_count for view in other_owners)
     all_elected = all(was_elected(view) for view in successors)
-    is_explained = is_sparse and all_elected
-    return not is_explained
+    return not is_sparse or not all_elected
 
 
 def took_over_with_data(primary: View, views: Views) -> bool:
@@ -85,8 +84,9 @@ def was_elected(primary: View) -> bool:
     one. On that version, the replication offset must also show that the node had synced.
     """
     voted = VOTES in primary.cluster
+    # After CONFIG RESETSTAT ("stats_reset"), a CLUSTER FAILOVER would no longer show in the statistics.
     automatic = "told_to_fail_over" not in primary.info and "stats_reset" not in primary.info
-    # With a factor of 0, a replica may be elected however old its data is.
+    # Whether the election checked the age of its data. With a factor of 0, any age is accepted.
     checked = primary.config.get("cluster-replica-validity-factor", "0") != "0"
     synced = primary.version.major >= 7 or to_int(primary.info.get("second_repl_offset", "")) > 1
     return voted and automatic and checked and synced

@@ -81,6 +81,7 @@ def unmarked_setting_warnings(views: Views) -> Iterator[Problem]:
     not_lowered = {name: view for name, view in unmarked.items() if name not in lowered}
     barred = [name for name, view in not_lowered.items() if is_barred(view)]
     if barred:
+        # The message for one node: "a has ... yes, so it does not take over when its primary fails."
         primary_fails = "primary fails" if len(barred) == 1 else "primaries fail"
         yield warning(
             "elections-off",

@@ -103,9 +103,11 @@ def members_unaware_of(replica: View, views: Views) -> list[View]:
     primary_id = replica.me.primary_id or ""
     unaware = []
     for view in views.values():
-        if not view.line_for(primary_id):
+        knows_primary = view.line_for(primary_id) is not None
+        if not knows_primary:
             continue
-        if replica.line_for(view.id) and not view.line_for(replica.id):
+        is_member = replica.line_for(view.id) is not None  # the replica lists it
+        if is_member and view.line_for(replica.id) is None:
             unaware.append(view)
     return unaware
 
@@ -126,7 +128,7 @@ def is_electable(view: View, views: Views) -> bool:
 
 def has_majority(views: Views, gone: int) -> bool:
     """Return whether the primaries that serve slots are a majority; `gone` is how many primaries are lost."""
-    return len(_voter_ids(views)) > gone
+    return len(_voter_ids(views)) > gone  # to be more than half of all, they must outnumber the rest
 
 
 def _voter_ids(views: Views) -> set[str]:
@@ -156,7 +158,7 @@ def takeover_order(views: Views, dead: Collection[str]) -> Iterator[tuple[LostPr
     lost_count = len(lost)
     for primary in lost:
         if primary.id in dead and primary.successor is not None:
-            can_be_elected = voter_count > lost_count
+            can_be_elected = voter_count > lost_count  # a majority, as in `has_majority`
             yield primary, can_be_elected
             # Its successor votes from now on.
             voter_count += 1
