@@ -36,22 +36,24 @@ def _lacks_auth(name: str, source: str, views: Views) -> bool:
     return requires_password and views[name].config.get("masterauth") == ""
 
 
-def _partners(pairs: _Pairs, views: Views) -> dict[str, str]:
+def _partners(planned: _Pairs, views: Views) -> dict[str, str]:
     """Return, for each node, the node whose password it needs.
 
     A replica needs its primary's password. A primary needs the password of one of its replicas, to sync from
     that replica after a failover. Any other node is paired with itself.
+
+    `planned` maps replicas to primaries, and overrides the current primaries in `views`.
     """
-    primary_of = {**primary_by_replica(views), **pairs}
+    primary_of = {**primary_by_replica(views), **planned}
     replica_of = {primary: name for name, primary in primary_of.items()}
     partners = replica_of | primary_of  # a node that has both needs its primary's password
     return {name: partners.get(name, name) for name in views}
 
 
-def _missing_auth_remedy(pairs: _Pairs, views: Views, nodes: Iterable[Node]) -> dict[str, Any]:
+def _missing_auth_remedy(primary_of: _Pairs, views: Views, nodes: Iterable[Node]) -> dict[str, Any]:
     # Set masterauth only where the partner requires a password. A primary without a password rejects a
     # replica that sends one.
-    partners = _partners(pairs, views)
+    partners = _partners(primary_of, views)
     lacking = {name: partner for name, partner in partners.items() if _lacks_auth(name, partner, views)}
     return _login_remedy(lacking, views, nodes, user=_replication_user(views))
 
@@ -67,7 +69,7 @@ def _replication_user(views: Views) -> str | None:
 
 def masterauth_remedy(views: Views, nodes: Iterable[Node]) -> dict[str, Any]:
     """Return the problem fields (hint, commands) that give all nodes their primary's password."""
-    partners = _partners(pairs={}, views=views)
+    partners = _partners(planned={}, views=views)
     return _login_remedy(partners, views, nodes, user=None)
 
 
@@ -76,12 +78,12 @@ def _login_remedy(partners: _Pairs, views: Views, nodes: Iterable[Node], user: s
 
     The nodes log in as `user`, or as the default user if `user` is None.
     """
-    auths = {node.name: node.auth for node in nodes if node.auth}
-    logins = {name: auths.get(partner, Auth()) for name, partner in partners.items()}
+    own_logins = {node.name: node.auth for node in nodes if node.auth}
+    partner_logins = {name: own_logins.get(partner, Auth()) for name, partner in partners.items()}
     username = user or "default"
-    passwords = {name: _shell_password(auth, username) for name, auth in logins.items()}
+    expressions = {name: _shell_password(auth, username) for name, auth in partner_logins.items()}
     # The logins for which the topology names no variable or file.
-    sourceless_logins = {logins[name] for name, password in passwords.items() if password is None}
+    sourceless_logins = {partner_logins[name] for name in partners if expressions[name] is None}
     distinct_passwords = {auth.password for auth in sourceless_logins}
     if len(distinct_passwords) > 1:  # one variable cannot hold several passwords
         return {"hint": "set masterauth on each node to the password of the other nodes in its shard"}
@@ -90,15 +92,16 @@ def _login_remedy(partners: _Pairs, views: Views, nodes: Iterable[Node], user: s
         has_named_user = bool(user) or any(auth.username for auth in sourceless_logins)
         of_user = f" of the user {username}" if has_named_user else ""
         preparation = f"set the environment variable {_AUTH_VARIABLE} to the password{of_user}, "
-    settings = []
+    settings = []  # pairs of CONFIG SET arguments and the node that needs them
     if user:
         for name in partners:
             settings.append((f"masteruser {quote(user)}", name))
-    for name, password in passwords.items():
-        settings.append((f"masterauth {password or _PASSWORD_FROM_VARIABLE}", name))
+    for name, expression in expressions.items():
+        settings.append((f"masterauth {expression or _PASSWORD_FROM_VARIABLE}", name))
     # If a node requires a password but has no `auth` in the topology, the user typed the password. The
     # commands must then ask for it too.
-    ask_pass = any(name not in auths and views[name].config.get("requirepass") == "set" for name in partners)
+    without_login = (name for name in partners if name not in own_logins)
+    ask_pass = any(views[name].config.get("requirepass") == "set" for name in without_login)
     all_or_these = "all" if len(partners) == len(views) else "these"
     hint = f"{preparation}run this, and make the same change in the config files of {all_or_these} nodes:"
     commands = []
@@ -117,11 +120,11 @@ def _shell_password(auth: Auth, user: str) -> str | None:
 
 def masterauth_refusals(primary_of: _Pairs, views: Views, nodes: Iterable[Node]) -> Iterator[Problem]:
     """Yield a refusal for each current or planned replica that has no password for its primary."""
-    pairs = {name: primary for name, primary in primary_of.items() if _lacks_auth(name, primary, views)}
-    if not pairs:
+    lacking = {name: primary for name, primary in primary_of.items() if _lacks_auth(name, primary, views)}
+    if not lacking:
         return
     remedy = _missing_auth_remedy(primary_of, views, nodes)
-    for name, primary in pairs.items():
+    for name, primary in lacking.items():
         message = f"{name} has no masterauth, but its primary requires a password."
         yield refusal("masterauth-missing", message, node=name, peer=primary, kind=Kind.CANNOT_SYNC, **remedy)
 
@@ -129,13 +132,14 @@ def masterauth_refusals(primary_of: _Pairs, views: Views, nodes: Iterable[Node])
 def masterauth_warnings(primary_of: _Pairs, views: Views, nodes: Iterable[Node]) -> Iterator[Problem]:
     """Yield a warning about primaries that lack the password to sync from their replicas after a failover."""
     # After a failover, the roles are swapped.
-    pairs = {}
+    replica_of = {}
     for replica, primary in primary_of.items():
         if _lacks_auth(name=primary, source=replica, views=views):
-            pairs[primary] = replica
-    if pairs:
-        primaries = list(pairs)
-        replicas = list(pairs.values())
+            replica_of[primary] = replica
+    if replica_of:
+        primaries = list(replica_of)
+        replicas = list(replica_of.values())
+        # "a has no masterauth, so after a failover it cannot replicate d, which requires a password."
         message = f"{with_verb(primaries, 'has')} no masterauth, so after a failover "
         message += f"{inflect('it', primaries)} cannot replicate {join_few(replicas)}, "
         message += f"which {inflect('requires', replicas)} a password."

@@ -79,6 +79,11 @@ def is_full(view: View) -> bool:
     running_trims = to_int(view.cluster.get("cluster_slot_migration_active_trim_running", ""))
     if pending_frees or running_trims:
         return False
+    return _has_nothing_to_evict(view)
+
+
+def _has_nothing_to_evict(view: View) -> bool:
+    """Return whether a node has no keys that its maxmemory-policy lets it evict."""
     policy = view.info.get("maxmemory_policy", "")
     if policy.startswith("volatile-"):
         # Only keys with a TTL can be evicted. A database line looks like "keys=3,expires=0,avg_ttl=0".
@@ -131,18 +136,18 @@ def uneven_memory_warnings(topology: Topology, views: Views) -> Iterator[Problem
     for view in serving:
         used, limit = memory_and_limit(view)
         if not used or not limit:
-            return
+            return  # without the figures of every primary, the balance is unknown
         total_used += used
         limits[view.name] = limit
         percent_by_name[view.name] = percent_full(used, limit)
     weights = {node.name: node.weight for node in topology.nodes if node.name in limits}
     used_per_weight = total_used / sum(weights.values())
     balanced_percents = [percent_full(used_per_weight * weights[name], limits[name]) for name in weights]
-    highest_balanced_percent = max(balanced_percents)
+    balancing_helps = max(balanced_percents) <= SAFE_PERCENT
     emptiest_first = sorted(percent_by_name, key=lambda name: percent_by_name[name])
     fullest = emptiest_first[-1]
     runner_up = emptiest_first[-2]
-    if percent_by_name[fullest] < NEARLY_FULL_PERCENT or highest_balanced_percent > SAFE_PERCENT:
+    if percent_by_name[fullest] < NEARLY_FULL_PERCENT or not balancing_helps:
         return
     if is_full(views[fullest]):
         return  # a primary that already rejects writes is reported as not Ready instead, with the same hint

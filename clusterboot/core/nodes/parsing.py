@@ -181,13 +181,13 @@ def silent_ids(reply: str) -> set[str]:
     """
     cutoff_ms = _server_time(reply) - _MAX_PONG_MS
     # The time of the ping is 0 once it has been answered.
-    return {id_ for id_, sent, _ in _PING_PONG.findall(reply) if 0 < int(sent) < cutoff_ms}
+    return {id_ for id_, ping_ms, _ in _PING_PONG.findall(reply) if 0 < int(ping_ms) < cutoff_ms}
 
 
 def recently_heard_ids(reply: str) -> set[str]:
     """Return the IDs of the nodes that have just sent a pong, according to CLUSTER NODES."""
     cutoff_ms = _server_time(reply) - _MAX_PONG_MS
-    return {id_ for id_, _, pong in _PING_PONG.findall(reply) if int(pong) >= cutoff_ms}
+    return {id_ for id_, _, pong_ms in _PING_PONG.findall(reply) if int(pong_ms) >= cutoff_ms}
 
 
 def _server_time(reply: str) -> int:
@@ -196,14 +196,14 @@ def _server_time(reply: str) -> int:
     The estimate is close, because a server pings some node every second.
     """
     times = []
-    for _, sent, pong in _PING_PONG.findall(reply):
-        times += [int(sent), int(pong)]
+    for _, ping_ms, pong_ms in _PING_PONG.findall(reply):
+        times += [int(ping_ms), int(pong_ms)]
     return max(times, default=0)
 
 
 def never_answered_ids(reply: str) -> set[str]:
     """Return the IDs of the nodes that were pinged but have never sent a pong, according to CLUSTER NODES."""
-    return {id_ for id_, sent, pong in _PING_PONG.findall(reply) if int(sent) and not int(pong)}
+    return {id_ for id_, ping_ms, pong_ms in _PING_PONG.findall(reply) if int(ping_ms) and not int(pong_ms)}
 
 
 def last_pong_times(reply: str, view: View) -> dict[str, float]:
@@ -243,10 +243,11 @@ def _parse_peer(fields: list[str]) -> Peer:
     node_id, address_field, flag_text, primary, _ping, _pong, epoch, link, *slot_fields = fields
     if not _ID.fullmatch(node_id):
         raise ValueError("a line of CLUSTER NODES does not start with a node ID")
-    addresses, _, extras = address_field.partition(",")
+    # The address field is ip:port@bus[,hostname[,aux=value…]].
+    ip_and_ports, _, extras = address_field.partition(",")
     hostname, _, _ = extras.partition(",")
-    address, _, bus = addresses.partition("@")
-    ip, _, port = address.rpartition(":")
+    ip_and_client_port, _, bus = ip_and_ports.partition("@")
+    ip, _, port = ip_and_client_port.rpartition(":")
     flags = frozenset(flag_text.split(","))
     return Peer(
         id=node_id,

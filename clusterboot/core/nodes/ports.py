@@ -144,9 +144,9 @@ def dials_old_address(replica: View, primary: View) -> bool:
     next CLUSTER REPLICATE. Valkey 8 has fixed this (valkey-io/valkey#965). The check skips Valkey 8 and
     later, because their CLUSTER NODES may list an address for clients, which would look like a mismatch.
     """
-    host, port = replica.sync_source
     if replica.kind == "valkey" and replica.version.major >= 8:
         return False
+    host, port = replica.sync_source
     is_connected = replica.in_sync or replica.info.get("master_sync_in_progress") == "1"
     if not host or is_connected:
         return False
@@ -160,5 +160,6 @@ def dials_old_address(replica: View, primary: View) -> bool:
     if port == 0:
         # Port 0 may only mean that the port is unknown. But a replica that uses TLS really dials port 0 if it
         # started before its primary had a tls-port. That address is outdated once the primary has a tls-port.
-        return replica.info.get("master_port") == "0" and to_int(primary.config.get("tls-port", "")) > 0
+        really_dials_zero = replica.info.get("master_port") == "0"
+        return really_dials_zero and _listening_port(primary, tls=True) > 0
     return port != dialed_port(caller=replica, node=primary, link="replication")

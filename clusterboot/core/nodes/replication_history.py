@@ -30,10 +30,11 @@ def was_promoted(view: View) -> bool:
     has_second_id = to_int(view.info.get("second_repl_offset", "")) > 0
     if view.info.get("role") != "master" or not has_second_id:
         return False
+    if not has_replicated(view):
+        return False
     if view.kind == "redis" and "ran_slot_task" in view.info:
-        has_trace = VOTES in view.cluster or "promoted_by_command" in view.info
-        return has_replicated(view) and has_trace
-    return has_replicated(view)
+        return VOTES in view.cluster or "promoted_by_command" in view.info
+    return True
 
 
 def was_demoted(before: View, after: View) -> bool:
@@ -41,10 +42,10 @@ def was_demoted(before: View, after: View) -> bool:
 
     This detects the promotion that made it a primary again, because each promotion sets master_replid2.
     """
-    previous_id = after.info.get("master_replid2", "")
-    is_set = previous_id.strip("0") != ""  # all zeros means that there is none
-    is_new = is_set and previous_id != before.info.get("master_replid2")
-    return is_new and not before.me.is_replica
+    second_id = after.info.get("master_replid2", "")
+    has_second_id = second_id.strip("0") != ""  # all zeros means that there is none
+    was_promoted_since = has_second_id and second_id != before.info.get("master_replid2")
+    return was_promoted_since and not before.me.is_replica
 
 
 def took_over(view: View) -> bool:

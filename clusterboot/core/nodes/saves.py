@@ -7,19 +7,18 @@ from collections.abc import Mapping
 from clusterboot.core.nodes.memory import memory_and_limit
 from clusterboot.core.nodes.views import View, to_int
 
-# Each kind of child process has two INFO fields. The key is the field that shows whether the process is
-# running, and the value is the field with its age in seconds.
-_CHILD_PROCESS_FIELDS = {
-    "rdb_bgsave_in_progress": "rdb_current_bgsave_time_sec",
-    "aof_rewrite_in_progress": "aof_current_rewrite_time_sec",
-}
+# Each kind of child process has two INFO fields: whether the process is running, and its age in seconds.
+_CHILD_PROCESS_FIELDS = (
+    ("rdb_bgsave_in_progress", "rdb_current_bgsave_time_sec"),
+    ("aof_rewrite_in_progress", "aof_current_rewrite_time_sec"),
+)
 # Even a slow disk saves this many bytes of a node's memory per second.
 _MIN_BYTES_PER_SECOND = 10_000_000
 
 
 def is_saving(persistence: Mapping[str, str]) -> bool:
     """Return whether a node is saving or rewriting its AOF. A full sync has to wait for either."""
-    return any(persistence.get(running_field) == "1" for running_field in _CHILD_PROCESS_FIELDS)
+    return any(persistence.get(running_field) == "1" for running_field, _ in _CHILD_PROCESS_FIELDS)
 
 
 def is_writing_aof(persistence: Mapping[str, str]) -> bool:
@@ -62,7 +61,7 @@ def save_progress(node: View, persistence: Mapping[str, str]) -> list[int]:
     used_memory, _ = memory_and_limit(node)
     max_seconds = (used_memory or 0) // _MIN_BYTES_PER_SECOND
     counters: list[int] = []
-    for running_field, age_field in _CHILD_PROCESS_FIELDS.items():
+    for running_field, age_field in _CHILD_PROCESS_FIELDS:
         if persistence.get(running_field) == "1":
             seconds = min(to_int(persistence.get(age_field, "")), max_seconds)
             counters += [keys, seconds]

@@ -34,13 +34,13 @@ def high_timeout(node_count: int) -> int:
     if node_count <= _FEW_NODES:
         return 0
     links = node_count**2
-    # All links must be open within half of the timeout.
+    # Allow twice the time that opening all links takes, because they must be open within half of the timeout.
     return _clamp_with_suffix(2 * links // _LINKS_PER_MS)
 
 
 def raised_timeout(timeout: int, answer_seconds: float) -> int | None:
     """Return a higher timeout if the nodes' replies are too slow for `timeout`, otherwise None."""
-    half_timeout_seconds = timeout / 2000
+    half_timeout_seconds = timeout / 2 / 1000
     if answer_seconds > max(half_timeout_seconds, _MIN_HANDSHAKE_SECONDS):
         return _clamp_with_suffix(4 * timeout)
     return None
@@ -64,5 +64,5 @@ def _clamp_with_suffix(timeout: int) -> int:
 
 def relaxed_timeout(timeout: int) -> int:
     """Return four times `timeout` (in ms), for nodes that are too busy for `timeout`."""
-    without_suffix = timeout - timeout % 100
+    without_suffix = timeout - timeout % 100  # the suffix is the last two digits
     return 4 * without_suffix + TIMEOUT_SUFFIX

@@ -109,6 +109,7 @@ def rdb_readable(sent: RdbFormat, reader: RdbFormat) -> bool:
 
 def readable_if_relaxed(sent: RdbFormat, reader: View) -> bool:
     """Return whether `sent` is a Redis format, and 'rdb-version-check relaxed' makes `reader` accept it."""
+    # The reader's own format serves as a version check: it must be Valkey 9.0 or later.
     return sent not in _VALKEY_ONLY and rdb_format_of(reader) in _VALKEY_ONLY
 
 
@@ -143,6 +144,7 @@ def bus_incompatibility(reader: View, sender: View) -> str:
     is_reader_unknown = reader.version.major == 0
     if sender.kind != "redis" or is_reader_unknown:
         return ""
+    # The sender is Redis. The first branch is for a Redis reader, and the second for a Valkey reader.
     if reader.kind == "redis":
         sends_extensions = any(first <= sender.version <= last for first, last in _SENDS_EXTENSIONS)
         if sends_extensions and reader.version[:2] < _READS_EXTENSIONS_SINCE:
@@ -167,9 +169,9 @@ def bus_version_problems(views: Views, *, members: bool = False) -> Iterator[Pro
             continue
         for reader in readers:
             known = {peer.id for peer in reader.peers}
-            if members:
+            if members:  # the senders that it has already met
                 misread = [view for view in senders if view.id in known]
-            else:
+            else:  # the senders that it has yet to meet
                 misread = [view for view in senders if view.id not in known]
             if not misread:
                 continue
@@ -180,7 +182,7 @@ def bus_version_problems(views: Views, *, members: bool = False) -> Iterator[Pro
                 yield warning("versions-cannot-meet", message, reader.name, sender, hint=_HINT_MEMBERS)
             else:
                 yield refusal("versions-cannot-meet", message, reader.name, sender, hint=_HINT_NOT_MET)
-            return
+            return  # only the first pair is reported
 
 
 def replica_version_refusals(primary_of: Mapping[str, str], views: Views) -> Iterator[Problem]:
@@ -189,8 +191,8 @@ def replica_version_refusals(primary_of: Mapping[str, str], views: Views) -> Ite
     A replica is skipped if its link to that primary is up or has been up. Such a replica keeps working, and
     only a new full sync would fail.
     """
-    planned: list[_Pair] = []
-    running: list[_Pair] = []
+    planned: list[_Pair] = []  # replicas that have yet to be attached to that primary
+    running: list[_Pair] = []  # replicas that are attached, but whose link has never been up
     for name, primary in primary_of.items():
         replica = views[name]
         if can_replicate(views[primary], replica):
@@ -230,6 +232,7 @@ def failover_warnings(primary_of: Mapping[str, str], views: Views) -> Iterator[P
     """
     with_newer_replica: list[_Pair] = []
     with_older_replica: list[_Pair] = []
+    # Throughout this function, `name` is the name of a replica and `source` is the name of its primary.
     for name, source in primary_of.items():
         replica = views[name]
         primary = views[source]

@@ -197,6 +197,7 @@ class View:
         (processCommand). Older replicas still answer PING, so they count as writable.
         """
         if self.me.is_replica:
+            # `misconf` may also be a permission error, which counts only for a slot owner.
             return not self.misconf.startswith("MISCONF")
         if not self.me.slots:
             return True
@@ -359,10 +360,8 @@ class Views(dict[str, View]):
     def fresh(self) -> bool:
         """Whether every node knows only itself and has no slots or keys, so there is nothing to keep."""
         for view in self.values():
-            is_alone = len(view.peers) == 1  # it lists only itself
-            if not is_alone:
-                return False
-            if view.me.slots or view.key_count:
+            knows_only_itself = len(view.peers) == 1
+            if not knows_only_itself or view.me.slots or view.key_count:
                 return False
         return True
 

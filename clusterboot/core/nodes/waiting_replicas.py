@@ -79,18 +79,17 @@ def is_superseded(replica: View, primary: View) -> bool:
     hold and promoted its replica. The restarted node is then not superseded, because the hold protects the
     writes that it accepted.
     """
+    elected = history.VOTES in primary.cluster
+    by_operator = "told_to_fail_over" in primary.info or not elected
+    has_served_syncs = replica.info.get("sync_full") != "0"  # as a primary, since its restart
+    if has_hold_delay(primary) and by_operator and has_served_syncs:
+        return False  # the exception: the hold protects its writes
     never_connected = link_down_seconds(replica) is None
     # Allow one second, because uptimes are whole seconds and a rolling restart can restart both nodes within
     # one second.
     restarted_later = never_connected and primary.uptime >= replica.uptime - 1
     has_extra_keys = bool(replica.shard_keys or replica.reassigned_keys)
     follows_primary = replica.me.primary_id == primary.id
-    elected = history.VOTES in primary.cluster
-    by_operator = "told_to_fail_over" in primary.info or not elected
-    has_served_syncs = replica.info.get("sync_full") != "0"  # as a primary, since its restart
-    protected = has_hold_delay(primary) and by_operator and has_served_syncs
-    if protected:
-        return False
     return follows_primary and not has_extra_keys and restarted_later and history.took_over(primary)
 
 
@@ -119,6 +118,8 @@ def is_contained_in(replica: View, source: View) -> bool:
     # if the node has no second ID.
     replica_offset = to_int(replica.info.get("second_repl_offset", ""))
     source_offset = to_int(source.info.get("second_repl_offset", ""))
+    # The only other proof: both nodes restarted from RDB files with the same history, the replica's file was
+    # not the newer one, and the replica has not changed since.
     same_origin = replica.info.get("master_replid2") == source.info.get("master_replid2")
     loaded_older_file = same_origin and 0 < replica_offset <= source_offset
     if not loaded_older_file or history.has_replicated(replica):
@@ -139,7 +140,7 @@ def may_be_newer(replica: View, source: View) -> bool:
         return True
     if source.info.get("aof_enabled") == "0" and not kept_running(source, replica):
         return True  # the source has restarted without an AOF
-    common_history = bytes_ahead(replica, source) < inf
+    common_history = bytes_ahead(replica, source) != inf  # inf means that they share no history
     started_recently = replica.uptime < 2 * replica.node_timeout
     return common_history and started_recently
 
@@ -147,14 +148,15 @@ def may_be_newer(replica: View, source: View) -> bool:
 def is_newer_than(replica: View, primary: View) -> bool:
     """Whether a replica is newer than its primary, and the primary is unchanged since it loaded its RDB."""
     ahead = bytes_ahead(replica, primary)
-    common_history = ahead < inf
+    common_history = ahead != inf
     if common_history:
         is_newer = ahead > 0
     else:
-        # Without a common history, the replica is newer if it stayed connected until the primary stopped.
+        # Without a common history, the replica counts as newer if it has kept running, and its link was last
+        # up before the primary restarted. Allow one second for rounding.
         link_down = link_down_seconds(replica)
-        stayed_connected = link_down is not None and link_down >= primary.uptime - 1
-        is_newer = stayed_connected and primary.info.get("aof_enabled") == "0"
+        was_linked_before_restart = link_down is not None and link_down >= primary.uptime - 1
+        is_newer = was_linked_before_restart and primary.info.get("aof_enabled") == "0"
     return is_newer and is_unchanged_since_load(primary)
 
 

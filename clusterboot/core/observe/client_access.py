@@ -65,13 +65,18 @@ async def _address_warnings(fleet: Asker, topology: Topology, views: Views, chai
         redirects = [redirect for redirect in redirects if not redirect.is_plaintext]
     reachable = await _reachable(list(addresses.addresses_to_probe(redirects)))
     dialed = {redirect.node.name: redirect.reached for redirect in redirects if redirect.is_suspect}
+    direct = await _reached_directly(fleet, dialed)
+    return [*addresses.address_warnings(redirects, reachable, direct), *tls_warnings]
+
+
+async def _reached_directly(fleet: Asker, dialed: Mapping[str, Endpoint]) -> set[str]:
+    """Return the nodes whose end of the connection (laddr) has the address that clusterboot has `dialed`."""
     replies, _away = await ask_all(dialed, lambda name: fleet.ask(name, ("CLIENT", "INFO")))
-    # A node is reached directly if its end of the connection (laddr) has the address that was dialed.
     direct = set()
     for name, [client_info] in replies.items():
         if f" laddr={dialed[name]} " in as_text(client_info):
             direct.add(name)
-    return [*addresses.address_warnings(redirects, reachable, direct), *tls_warnings]
+    return direct
 
 
 async def _reachable(endpoints: Sequence[Endpoint]) -> set[Endpoint]:
@@ -112,7 +117,7 @@ async def _tls_port_chains(views: Views) -> Chains:
     names = [name for name, port in ports.items() if 0 < port <= MAX_PORT]
     if not names:
         return {}
-    chains = {}
+    chains = {}  # filled as the nodes answer, so that a timeout keeps the certificates read so far
     context = unverified_context()
     gate = asyncio.Semaphore(_MAX_PROBES)
 
