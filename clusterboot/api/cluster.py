@@ -46,7 +46,7 @@ class RedisCluster:
     ) -> None:
         self.nodes = tuple(node.address for node in topology.nodes)
         self.url = url
-        self.topology = file
+        self.topology = file  # the public attribute is the path, and `_topology` is the parsed content
         self.environment = environment
         self._topology = topology
         self._credentials = credentials
@@ -142,6 +142,10 @@ class RedisCluster:
         """Return once every server runs, no slot is open, and the cluster is Ready."""
         self._apply("heal", subject="")  # healing applies to no particular key or node
 
+    @property
+    def _is_throwaway(self) -> bool:
+        return bool(self.environment)  # only a throwaway cluster has an environment
+
     def _apply(self, verb: str, subject: object, to: str | None = None) -> str:
         """Apply a fault to a key or node. Return the node address in its result, or "" if there is none."""
         from clusterboot.local.own_servers import own_servers
@@ -149,7 +153,7 @@ class RedisCluster:
 
         file = self.topology
         with hints_for(file):
-            if not self.environment:  # only a throwaway cluster has an environment
+            if not self._is_throwaway:
                 message = "faults are refused on the cluster of redis_cluster_topology."
                 hint = "remove that option, so that the fixtures start a cluster of their own"
                 raise Refused.of("not-a-test-cluster", message, hint=hint)
@@ -180,7 +184,7 @@ class RedisCluster:
         """
         from clusterboot.local.own_servers import own_servers
 
-        if not self.environment:  # not a throwaway cluster, so the state of its servers is unknown
+        if not self._is_throwaway:  # the state of its servers is unknown
             return list(self._topology.names)
         file = self.topology
         with hints_for(file):

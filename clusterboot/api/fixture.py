@@ -87,15 +87,19 @@ def ready_cluster(options: FixtureOptions) -> Iterator[tuple[RedisCluster, Fixtu
 
 def clean(cluster: RedisCluster) -> None:
     """Delete all keys, after healing the cluster if it is a throwaway cluster."""
+    if cluster.environment:  # only a throwaway cluster has an environment
+        _heal(cluster)
+    cluster.flush()
+
+
+def _heal(cluster: RedisCluster) -> None:
     try:
-        if cluster.environment:  # only a throwaway cluster has an environment
-            cluster.heal()
+        cluster.heal()
     except ClusterbootError:
         # Flush, and then try to heal again. A test may have filled the memory, and only a flush frees it.
         with suppress(ClusterbootError):
             cluster.flush()
         cluster.heal()
-    cluster.flush()
 
 
 def _running_cluster(file: Path) -> tuple[RedisCluster, FixtureLock]:

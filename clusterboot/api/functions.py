@@ -179,8 +179,8 @@ def start_cluster(
                 first_port=port,
             )
             stack.enter_context(servers)
-            one_second_per_node = len(planned_topology.nodes)
-            timeout = max(60.0, one_second_per_node)
+            node_count = len(planned_topology.nodes)
+            timeout = max(60.0, node_count)  # one second per node, but at least a minute
             servers.wait(timeout)
             # Import this only after the servers have started, so that the import does not delay them.
             from clusterboot.api.blocking import run_blocking
@@ -188,8 +188,9 @@ def start_cluster(
             try:
                 topology = run_blocking(servers.form(timeout)).topology
             except OutOfTime as error:
-                first, *reasons = error.problems
-                raise OutOfTime(first.with_hint("check the settings, or use fewer nodes"), *reasons) from None
+                headline, *reasons = error.problems
+                headline = headline.with_hint("check the settings, or use fewer nodes")
+                raise OutOfTime(headline, *reasons) from None
         credential = (None, servers.password)  # no username
         credentials = dict.fromkeys(topology.names, credential)
         cluster = RedisCluster(

@@ -38,8 +38,8 @@ def is_ip_address(host: str) -> bool:
 
 def is_loopback_address(ip: str) -> bool:
     """Return whether the numeric address `ip` (IPv6 in its shortest form) is in 127.0.0.0/8 or is ::1."""
-    without_scope = ip.partition("%")[0]
-    return without_scope == "::1" or _IPV4_LOOPBACK.fullmatch(ip) is not None
+    is_ipv6_loopback = ip.partition("%")[0] == "::1"  # only IPv6 can have a scope, as in ::1%lo
+    return is_ipv6_loopback or _IPV4_LOOPBACK.fullmatch(ip) is not None
 
 
 def is_loopback(host: str) -> bool:

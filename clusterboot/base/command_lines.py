@@ -43,7 +43,7 @@ def call_lines(commands: Mapping[str, Iterable[str]], *, all_nodes: bool = False
     for command, names in names_by_command.items():
         goes_to_every_node = all_nodes and len(names) == len(commands)
         if goes_to_every_node:
-            lines.append(call_line(names=(), command=command))
+            lines.append(call_line(names=(), command=command))  # no --node means all nodes
         else:
             lines.append(call_line(names, command))
     return tuple(lines)
@@ -52,6 +52,6 @@ def call_lines(commands: Mapping[str, Iterable[str]], *, all_nodes: bool = False
 def config_set_lines(settings: Mapping[str, Mapping[str, object]]) -> tuple[str, ...]:
     """Return the lines that apply each node's `settings`; nodes with the same value share a line."""
     commands = {}
-    for name, values in settings.items():
-        commands[name] = [f"CONFIG SET {setting} {quote(str(value))}" for setting, value in values.items()]
+    for node, values in settings.items():
+        commands[node] = [f"CONFIG SET {setting} {quote(str(value))}" for setting, value in values.items()]
     return call_lines(commands)

@@ -80,21 +80,27 @@ class Deadline:
         has its own set of counters. A call without `counters` always counts as progress.
         """
         now = time.monotonic()
-        advanced = True
         if counters:
-            old_highest = self._highest_counters_by_key.get(key)
-            if old_highest is None:
-                new_highest = counters
-            else:
-                new_highest = tuple(map(max, counters, old_highest))  # the higher value of every pair
-            self._highest_counters_by_key[key] = new_highest
+            has_new_high = self._record_highest(counters, key)
             after_long_pause = now - self._last_report > self._long_pause
-            advanced = new_highest != old_highest or after_long_pause
+            advanced = has_new_high or after_long_pause
+        else:
+            advanced = True
         self._last_report = now
         if advanced:
             self._furthest_work_by_key.clear()
             self._advance()
         return advanced
+
+    def _record_highest(self, counters: tuple[float, ...], key: object) -> bool:
+        """Keep the highest value of every counter, and return whether that changed what `key` had."""
+        old_highest = self._highest_counters_by_key.get(key)
+        if old_highest is None:
+            self._highest_counters_by_key[key] = counters
+            return True
+        new_highest = tuple(map(max, counters, old_highest))  # the higher value of every pair
+        self._highest_counters_by_key[key] = new_highest
+        return new_highest != old_highest
 
     def note_work(self, amount: int, key: object) -> None:
         """Record that a pass over some work has completed `amount` of it. `key` identifies the work.
@@ -127,6 +133,7 @@ class Deadline:
         import asyncio
 
         # If time is nearly up, move the countdown, so that the block still gets `_MIN_SECONDS_LEFT`.
+        # With more time left than that, these lines leave the countdown where it is.
         if self.seconds < inf:
             end = time.monotonic() + self.remaining()
             self._countdown_start = end - self.seconds

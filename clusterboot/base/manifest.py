@@ -59,14 +59,14 @@ def loads(text: bytes) -> list[Shard]:
         document = json.loads(text)
     except (ValueError, RecursionError):
         raise ValueError("it is not valid JSON") from None
-    if _require(document, "version", int) != VERSION:
+    if _require(document, "version", int) != VERSION:  # no older format exists
         raise NewerVersion
     return [_parse_shard(entry) for entry in _require(document, "shards", list)]
 
 
 def _parse_shard(entry: Any) -> Shard:
     file = _require(entry, "file", str)
-    slots = _require(entry, "slots", str)
+    slots_text = _require(entry, "slots", str)
     node = _require(entry, "node", str)
     server = _require(entry, "server", str)
     if not _FILE_NAME.fullmatch(file):
@@ -79,7 +79,7 @@ def _parse_shard(entry: Any) -> Shard:
         keys = 0  # the count is only an estimate, so a bad value is not an error
     return Shard(
         file=file,
-        slots=Slots.parse(slots),
+        slots=Slots.parse(slots_text),
         node=node,
         server=server,
         rdb=rdb,

@@ -50,7 +50,7 @@ def may_be_secret(setting: str) -> bool:
 
 def mask_password(argument: str) -> str:
     """Return an argument with asterisks for any password, as in user:password@host or 'host -a password'."""
-    if _PLAIN_ADDRESS.fullmatch(argument):
+    if _PLAIN_ADDRESS.fullmatch(argument):  # an @ in it introduces the bus port, as in host:7001@17001
         return argument
     if "@" not in argument:
         return _mask_after_keyword(argument)
@@ -81,8 +81,8 @@ def mask_command(argv: Sequence[str], passwords: Iterable[str]) -> str:
     for index, word in enumerate(words):
         # Look for an option in the unmasked words. If a password equals part of an option, that part has
         # been masked in `words`.
-        earlier_words = argv[:index]
-        two_words_before = " ".join(earlier_words[-2:])  # 'sshpass -p' is two words
+        unmasked_before = argv[:index]
+        two_words_before = " ".join(unmasked_before[-2:])  # 'sshpass -p' is two words
         if _PASSWORD_OPTION.search(two_words_before):
             shown_words.append("*****")
         else:

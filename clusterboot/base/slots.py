@@ -96,7 +96,7 @@ class Slots:
         """The ranges for display. If there are many, only the first few are shown, with the slot count."""
         if len(self.ranges) <= _MAX_RANGES_SHOWN:
             return str(self)
-        first_few = Slots(self.ranges[: _MAX_RANGES_SHOWN - 1])
+        first_few = Slots(self.ranges[: _MAX_RANGES_SHOWN - 1])  # the ellipsis takes the last place
         return f"{first_few},… ({len(self)} in {len(self.ranges)} ranges)"
 
     @property
@@ -203,8 +203,8 @@ def slots_of(keys: Sequence[bytes]) -> list[int]:
     """Return the slot of each key."""
     # A key without an opening brace has no hash tag, so hash the whole key here. That is twice as quick as
     # calling `slot_of_bytes`.
-    brace = ord("{")
-    return [slot_of_bytes(key) if brace in key else crc_hqx(key, 0) % SLOT_COUNT for key in keys]
+    brace_byte = ord("{")
+    return [slot_of_bytes(key) if brace_byte in key else crc_hqx(key, 0) % SLOT_COUNT for key in keys]
 
 
 def slot_of_bytes(data: bytes) -> int:

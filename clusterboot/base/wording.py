@@ -27,7 +27,7 @@ def duration(seconds: float) -> str:
 def milliseconds(seconds: float) -> str:
     """Return a short time as text: "0.3 ms", "1,200 ms"."""
     exact_ms = 1000 * seconds
-    shown_ms = max(0.1, exact_ms)
+    shown_ms = max(0.1, exact_ms)  # never show "0.0 ms"
     rounds_below_10_ms = round(exact_ms, 1) < 10
     if rounds_below_10_ms:
         return f"{shown_ms:,.1f} ms"

@@ -32,8 +32,6 @@ class Certificate(NamedTuple):
 
 def parse_certificate(der: bytes) -> Certificate:
     """Return the facts of a certificate in DER form. Raises ValueError if it is malformed."""
-    from ipaddress import ip_address
-
     [certificate] = _values(der)
     body, *_signature = _values(certificate)
     fields = [(tag, content) for tag, content in _elements(body) if tag != _VERSION_TAG]
@@ -45,12 +43,8 @@ def parse_certificate(der: bytes) -> Certificate:
     # Identify the CA by its key as well as its name. A script that is run once per host creates several CAs
     # with the same name, and only their keys tell them apart.
     issuer = issuer_name + extensions.get(_AUTHORITY_KEY, b"")
-    # The extension holds one list of usages. A certificate without the extension can be used for anything.
-    usage_lists = _values(extensions.get(_EXTENDED_USAGE, b""))
-    server_only = any(_CLIENT_AUTH not in _values(usages) for usages in usage_lists)
-    alternative_names = _unwrap(extensions.get(_ALTERNATIVE_NAMES, b""))
-    names = _elements(alternative_names)
-    addresses = frozenset(str(ip_address(name)) for tag, name in names if tag == _IP_ADDRESS_TAG)
+    server_only = _forbids_client_use(extensions.get(_EXTENDED_USAGE, b""))
+    addresses = _ip_addresses(extensions.get(_ALTERNATIVE_NAMES, b""))
     _not_before, not_after = _values(validity)
     expires = _unix_time(not_after.decode())
     return Certificate(issuer=issuer, server_only=server_only, expires=expires, addresses=addresses)
@@ -63,6 +57,20 @@ def _parse_extensions(der: bytes) -> dict[bytes, bytes]:
         identifier, *_critical_flag, value = _values(entry)
         extensions[identifier] = value
     return extensions
+
+
+def _forbids_client_use(extended_usage: bytes) -> bool:
+    """Return whether the extension leaves out TLS clients. Without the extension, any use is allowed."""
+    usage_lists = _values(extended_usage)  # one list, or none if the extension is absent
+    return any(_CLIENT_AUTH not in _values(usages) for usages in usage_lists)
+
+
+def _ip_addresses(alternative_names: bytes) -> frozenset[str]:
+    """Return the IP addresses among a certificate's alternative names."""
+    from ipaddress import ip_address
+
+    names = _elements(_unwrap(alternative_names))
+    return frozenset(str(ip_address(name)) for tag, name in names if tag == _IP_ADDRESS_TAG)
 
 
 def _unix_time(text: str) -> int:
@@ -83,7 +91,7 @@ def _unix_time(text: str) -> int:
 
 def _unwrap(der: bytes) -> bytes:
     """Return the content of a DER sequence, or nothing if `der` is empty."""
-    return b"".join(_values(der))
+    return b"".join(_values(der))  # joins one value, or none
 
 
 def _values(der: bytes) -> list[bytes]:
@@ -93,14 +101,16 @@ def _values(der: bytes) -> list[bytes]:
 def _elements(der: bytes) -> Iterator[tuple[int, bytes]]:
     """Yield the tag and content of consecutive DER elements."""
     while der:
-        tag, length = der[:2]  # one byte each
+        tag, length_byte = der[:2]
         start = 2  # where the content starts
         # If the top bit is set, the other seven bits tell how many of the next bytes hold the real length.
-        has_long_length = length & 0x80
+        has_long_length = length_byte & 0x80
         if has_long_length:
-            length_byte_count = length & 0x7F
-            start += length_byte_count
+            extra_byte_count = length_byte & 0x7F
+            start += extra_byte_count
             length = int.from_bytes(der[2:start])
+        else:
+            length = length_byte
         end = start + length
         if end > len(der):
             raise ValueError("the certificate is truncated")

@@ -104,11 +104,18 @@ class ConvertingCommand(TyperCommand):
                 # command's name may still override the value that the group saw.
                 is_command = ctx.parent is not None
                 if is_command and not ctx.resilient_parsing:
-                    label = param.get_error_hint()
-                    if source.name != "ENVIRONMENT":  # name the variable only if the value came from it
-                        label, _, _variable = label.partition(" (env var")
+                    label = _error_label(param, source)
                     raise typer.BadParameter(str(error), param_hint=label) from error
         return left_over
+
+
+def _error_label(param: Any, source: Any) -> str:
+    """Return how an error names `param`. It names the environment variable only if that is the `source`."""
+    label: str = param.get_error_hint()
+    if source.name == "ENVIRONMENT":
+        return label
+    without_variable, _, _ = label.partition(" (env var")
+    return without_variable
 
 
 def _convert(value: Any, kind: Any, minimum: float | None) -> Any:
@@ -132,7 +139,7 @@ def _convert(value: Any, kind: Any, minimum: float | None) -> Any:
     if kind is int:
         value = value.removesuffix(".0")  # accept "3.0" as 3
     try:
-        converted = kind(value)
+        converted = kind(value)  # of the possible kinds, only int and float can fail
     except ValueError:
         raise ValueError(f"it is {_CONVERSION_ERRORS[kind]}") from None
     if minimum is not None and not converted >= minimum:  # unlike `<`, this also rejects nan
@@ -180,10 +187,9 @@ class Group(TyperGroup, ConvertingCommand):
         if name == "help":
             # Bypass typer's group parser, because the words that it returns would lack the first topic.
             topics = ConvertingCommand.parse_args(self, ctx, rest)
-            if topics and topics[0] not in ("help", "version"):
-                name = topics[0]
-            else:
-                name = "--help"
+            # Turn 'help COMMAND' into 'COMMAND --help', and any other 'help' into the group's own --help.
+            is_about_command = bool(topics) and topics[0] not in ("help", "version")
+            name = topics[0] if is_about_command else "--help"
             rest = ["--help"]
         # Mask any password in the name, because the error for an unknown command repeats the name.
         ctx.invoked_subcommand = "--version" if name == "version" else mask_password(name)
@@ -203,7 +209,8 @@ app = typer.Typer(
     rich_markup_mode=None,
 )
 shell = Shell()
-# These commands accept the user's own command after "--".
+# These commands accept the user's own command after "--". `up` accepts one too, but is not listed, because
+# its "--" may also come before the topology file (see `Command.parse_args`).
 TAKES_USER_COMMAND = ("run", "roll", "call", "migrate")
 # A shell's completion script sets this variable to ask for completions. typer chooses the name.
 COMPLETE_VARIABLE = "_CLUSTERBOOT_COMPLETE"
@@ -294,11 +301,11 @@ def _missing_argument_error(ctx: Any, metavar: str | None) -> UsageError:
     from clusterboot.cli.argument_order import is_topology, missing_topology_error
     from clusterboot.cli.sources import parse_selection
 
-    # If `backup` or `restore` gets only one path, the parser always takes it as the topology file. If that
-    # path does not look like a topology file, the topology file is the argument that is really missing.
     path = ctx.params.get("file")
     if not path or is_topology(path):
         return usage_error(f"Missing argument '{metavar}'.", _ARGUMENT_HINTS[ctx.info_name])
+    # `backup` or `restore` got only one path, which the parser always takes as the topology file. This path
+    # does not look like one, so the topology file is the argument that is really missing.
     selection = parse_selection(databases=ctx.params.get("database"), patterns=ctx.params.get("match"))
     flags = selection.flags
     if ctx.params.get("dry_run"):
