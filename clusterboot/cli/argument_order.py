@@ -55,24 +55,19 @@ def check_backup_order(file: Path, directory: Path, flags: str) -> None:
 
 
 def check_restore_order(sources: Sequence[Path], file: Path, flags: str) -> None:
-    """Raise UsageError if the last argument can only be a source. The corrected command repeats `flags`."""
+    """Raise UsageError if the last argument can only be a source.
+
+    The corrected command repeats `flags`. If they include --dry-run, it must come last.
+    """
     topologies = [path for path in sources if is_topology(path)]
     others = [path for path in sources if not is_topology(path)]
     # A single topology among the sources may be the intended target.
     can_swap = len(topologies) == 1
     swapped_line = f"clusterboot restore {_quoted(*others, file, *topologies)}{flags}"
     if is_node_address(file):
-        message = "the target, which comes last, must be a topology file, not an address."
-        hint = (
-            f"to write to {_quoted(file)}, run '{_init_line(file, 'target.yaml')}', and name that file last"
-        )
-        if not can_swap:
-            raise usage_error(message, hint)
-        # Suggest the swapped command only as a dry run, because either side could be the intended target.
-        hint += f". To write to {_quoted(*topologies)} instead, swap the arguments:"
-        if not swapped_line.endswith(" --dry-run"):
-            swapped_line += " --dry-run"
-        raise _error(message, hint, swapped_line)
+        swap_target = topologies[0] if can_swap else None
+        raise _restore_to_address_error(file, swap_target, swapped_line)
+    # A directory or a backup's file is never a valid target. `is_backup` only chooses between the errors.
     if os.path.isdir(file):
         is_backup = os.path.lexists(file / MANIFEST_FILE)
     elif file.name.endswith((".rdb", ".rdb.gz")) or file.name == MANIFEST_FILE:
@@ -85,6 +80,21 @@ def check_restore_order(sources: Sequence[Path], file: Path, flags: str) -> None
         raise _error(message, f"to {verb} to {_quoted(*topologies)}, run:", swapped_line)
     message = f"the last argument must be the target's topology file, but it is {_quoted(file)}."
     raise usage_error(message, "name the sources first, and then the file of the cluster to write to")
+
+
+def _restore_to_address_error(address: Path, swap_target: Path | None, swapped_line: str) -> UsageError:
+    """Return the error for an address as the target. `swapped_line` writes to `swap_target`, if any."""
+    message = "the target, which comes last, must be a topology file, not an address."
+    hint = (
+        f"to write to {_quoted(address)}, run '{_init_line(address, 'target.yaml')}', and name that file last"
+    )
+    if swap_target is None:
+        return usage_error(message, hint)
+    # Suggest the swapped command only as a dry run, because either side could be the intended target.
+    hint += f". To write to {_quoted(swap_target)} instead, swap the arguments:"
+    if not swapped_line.endswith(" --dry-run"):
+        swapped_line += " --dry-run"
+    return _error(message, hint, swapped_line)
 
 
 def _backup_of_address_error(address: Path, directory: Path) -> UsageError:

@@ -77,7 +77,8 @@ def call(
     async def work(fleet: Fleet) -> CallResult:
         names = chosen_nodes(wanted, access.topology)
         listed = {node.name for node in access.topology.nodes}
-        if not listed.issuperset(names):
+        has_retiring_node = any(name not in listed for name in names)
+        if has_retiring_node:
             # Also accept retiring nodes, because they are still members and hints may name them with --node.
             members = await _add_retiring_nodes(fleet, access.topology)
             chosen_nodes(wanted, members)  # raises for a node that has already left
@@ -88,14 +89,9 @@ def call(
         return outcome._replace(errors=(*role_errors, *outcome.errors))
 
     result = run_async(access.with_fleet(work, on_exchange=shell.on_exchange))
-    if not (result.answers or result.errors):
+    if not (result.answers or result.errors):  # only --primaries or --replicas can select no node
         shell.note(f"no node is currently a {role}")
-    secrets = access.passwords
-    masked_answers = []
-    for answer in result.answers:
-        masked_reply = _mask_secrets(secrets, answer.reply)
-        masked_answers.append(answer._replace(reply=masked_reply))
-    masked_result = result._replace(answers=tuple(masked_answers))
+    masked_result = _mask_result(access.passwords, result)
     _print_result(shell, masked_result, user_command)
     return worst_exit(error.exit for error in result.errors)
 
@@ -121,9 +117,10 @@ def _print_result(shell: Shell, result: CallResult, command: Sequence[str]) -> N
     text = partial(render.text.call, result=result, closed=ends_server, slow_log=is_slow_log)
     shell.show(document=lambda: render.json.call(result), text=text)
     if result.errors:
-        if not shell.json:
+        if not shell.json:  # the JSON document already has the errors
             shell.fail("call", result.errors)
-    elif name_words == ["CONFIG", "SET"]:
+        return
+    if name_words == ["CONFIG", "SET"]:
         names_and_values = command[len(name_words) :]
         settings = names_and_values[::2]
         temporary = any(setting.lower() in _TEMPORARY_SETTINGS for setting in settings)
@@ -152,6 +149,14 @@ def _check_command(command: Sequence[str]) -> None:
         raise usage_error("the command starts with a login.", "put the login under 'auth' in the topology")
     if name := operation.match_command(command, operation.UNSUPPORTED_COMMANDS):
         raise usage_error(f"{name} does not return a single reply.", "use redis-cli for this command")
+
+
+def _mask_result(secrets: Iterable[str], result: CallResult) -> CallResult:
+    masked_answers = []
+    for answer in result.answers:
+        masked_reply = _mask_secrets(secrets, answer.reply)
+        masked_answers.append(answer._replace(reply=masked_reply))
+    return result._replace(answers=tuple(masked_answers))
 
 
 def _mask_secrets(secrets: Iterable[str], reply: object) -> object:

@@ -73,7 +73,7 @@ def down(
 
     _check_options(reset=reset, yes=yes, flush=flush, keep_data=keep_data)
     options = ConnectOptions(timeout=timeout, ask_pass=ask_pass)
-    topology = None
+    topology = None  # stays None only if there is no such file; `deadline` is set together with it
     reset_names: tuple[str, ...] = ()
     if reset:
         access = load_access(file, options)
@@ -82,7 +82,7 @@ def down(
         reset_names = _reset(shell, file, access, yes=yes, flush=flush)
     elif str(file) == STDIN or not _is_missing(file):
         topology, deadline = read_with_deadline(file, options)
-    if topology is None:  # there is no such file, so the argument may be a spawned cluster's name
+    if topology is None:  # the argument may be a spawned cluster's name
         key = record_key_by_name(str(file))
         seconds = timeout or _DEFAULT_TIMEOUT
     else:
@@ -96,7 +96,7 @@ def down(
         result = DownResult(stopped=stopped, gone=gone, reset=reset_names, kept=keep_data)
     elif reset:
         result = DownResult(reset=reset_names)
-    elif topology is not None:
+    elif topology is not None:  # these nodes were not spawned, so they are left as they are
         result = DownResult(left=tuple(node.name for node in topology.nodes))
     else:
         set_hint_file(file)
@@ -174,9 +174,8 @@ def _reset(shell: Shell, file: Path, access: Access, *, yes: bool, flush: bool) 
         their = inflect("its", names)
         change = f"This removes {join_words(names)} ({display_name(file)}) from {their} cluster"
         if flush:
-            change += (
-                f" and deletes all {their} data: {words.large_count(key_count, 'key')} and any functions"
-            )
+            keys = words.large_count(key_count, "key")
+            change += f" and deletes all {their} data: {keys} and any functions"
         agreed = render.page.confirm(shell.console(stderr=True), f"{change}. Continue?")
         if not agreed:
             raise Refused.of("not-confirmed", "nothing was changed.")

@@ -97,7 +97,8 @@ def _prints_address(verb: str, *, quiet: bool) -> bool:
     """Return whether to print a node's address for scripts: the key's primary, or the target of a move."""
     if verb == "primary-of":  # this verb does nothing but print, so it ignores --quiet
         return True
-    return _SUBJECT_KIND_BY_VERB[verb] == "KEY" and not quiet
+    result_has_address = _SUBJECT_KIND_BY_VERB[verb] == "KEY"  # every verb for a key reports a node
+    return result_has_address and not quiet
 
 
 def _subject_and_file(verb: str, arguments: Sequence[str]) -> tuple[str, str | None]:

@@ -123,7 +123,7 @@ def init(
     to_stdout = str(file) == topology_file.STDIN  # '-' means stdout here, because the file is written
     if not (to_stdout or force):
         topology_file.refuse_existing(file)
-    label = "<stdout>" if to_stdout else str(file)
+    file_label = "<stdout>" if to_stdout else str(file)
     relative = partial(_relative_to, file.parent)
     auth = Auth(username, password_env=password_env, password_file=relative(password_file))
     tls_files = Tls(ca=relative(tls_ca), cert=relative(tls_cert), key=relative(tls_key))
@@ -137,7 +137,7 @@ def init(
         text = _new_text(
             named_nodes, option_label, local_count=local_count, replicas=replicas, security=security
         )
-        topology = load_generated(text, label, option=option_label)
+        topology = load_generated(text, file_label, option=option_label)
         placement = place_nodes(topology)
         warnings = (*placement.warnings, *topology.warnings)
         if password_env is not None:
@@ -147,8 +147,8 @@ def init(
         next_step = "up --spawn" if can_spawn else "up"
     else:
         options = ConnectOptions(timeout, ask_pass)
-        text, warnings = _describe_cluster(source, label, security, options, shell.on_exchange)
-        topology = load_generated(text, label, option="--from: ")
+        text, warnings = _describe_cluster(source, file_label, security, options, shell.on_exchange)
+        topology = load_generated(text, file_label, option="--from: ")
         placement = place_nodes(topology)
         warnings += topology.warnings
         next_step = "status"
@@ -258,8 +258,8 @@ def _new_text(
 
     if addresses:
         entries: list[str] = []
-        for text in addresses:
-            entries.extend(split_list(text))
+        for address_list in addresses:
+            entries.extend(split_list(address_list))
     elif local_count == 1:
         entries = [f"127.0.0.1:{_LOCAL_PORT}"]
     else:
@@ -289,7 +289,7 @@ def _spare_address(nodes: Sequence[Node]) -> Endpoint:
 
 
 def _describe_cluster(
-    source: str, label: str, security: _Security, options: ConnectOptions, on_exchange: OnExchange | None
+    source: str, file_label: str, security: _Security, options: ConnectOptions, on_exchange: OnExchange | None
 ) -> tuple[str, tuple[Problem, ...]]:
     """Return the topology text for the live cluster that `source` belongs to, and any warnings."""
     from clusterboot.cli.node_arguments import load_generated, parse_nodes, reword_for_options
@@ -300,16 +300,16 @@ def _describe_cluster(
     from clusterboot.topology import Auth
     from clusterboot.topology.writer import live_cluster_yaml, starter_yaml
 
-    auth, tls = security
+    given_auth, tls = security
     source_nodes = parse_nodes([source], option="--from: ")  # a range expands to several nodes
     if len(source_nodes) > 1:
         raise _one_address_error(source)
     # Validate the login and TLS options by loading them as a topology file with one node, the seed.
-    seed_auth = None if options.ask_pass else auth
+    seed_auth = None if options.ask_pass else given_auth
     seed_text = starter_yaml([source], seed_auth, tls)
-    seed_topology = load_generated(seed_text, label)
+    seed_topology = load_generated(seed_text, file_label)
     [seed] = seed_topology.nodes
-    username = auth.username if auth else None
+    username = given_auth.username if given_auth else None
 
     with reword_for_options(_HINT_BY_CODE):
         access = read_node_access(seed_topology, username, options)
@@ -325,9 +325,10 @@ def _describe_cluster(
 
         topology, clones = run_async(access.with_fleet(look, on_exchange=on_exchange))
     warnings = topology.warnings + _as_warnings(clones)
+    written_auth = given_auth
     if options.ask_pass:
-        auth = Auth(username, password_env=_AUTH_VARIABLE)
+        written_auth = Auth(username, password_env=_AUTH_VARIABLE)
         message = f"the password is not saved, so the topology reads it from the variable {_AUTH_VARIABLE}."
         hint = f"run 'export {_AUTH_VARIABLE}=…' first, or change 'auth' in the topology"
         warnings += (warning("password-not-written", message, hint=hint),)
-    return live_cluster_yaml(topology, seed.address, auth, tls), warnings
+    return live_cluster_yaml(topology, seed.address, written_auth, tls), warnings

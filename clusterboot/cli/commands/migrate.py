@@ -96,12 +96,9 @@ def migrate(
 
     login = Login(username, password_env)
     discard = existing is not None  # 'discard' is the only value of --existing
-    paths = [source]
-    uses_target = False
-    if target is not None and not undo:
-        paths.append(target)
-        uses_target = True
-    check_live_arguments(paths, login, target_is_file=uses_target)
+    used_target = None if undo else target  # --undo ignores a target
+    paths = [source] if used_target is None else [source, used_target]
+    check_live_arguments(paths, login, target_is_file=used_target is not None)
     if undo:
         has_migration_options = dry_run or discard or bool(user_command)
         if has_migration_options:
@@ -291,8 +288,6 @@ class _Run:
 
     def _with_next_step(self, problem: Problem, error: ClusterbootError) -> Problem:
         """Return `problem`, the first problem of `error`, with advice that fits how far the run has come."""
-        from clusterboot.data.migrate.refusals import CHECK_SOURCE
-
         result = self._result
         if isinstance(error, Interrupted) and result.fenced:
             # Replace the usual message, which says that no node settings were left changed. The fence is a
@@ -304,11 +299,17 @@ class _Run:
             return _with_saving_hint(problem)
         if result.fenced and not self._undo:
             return problem.with_hint(_fenced_hint(result), extra_lines=(self._undo_line,))
-        if not self._shell.changed:
+        if not self._shell.changed:  # nothing was written to the target
             return problem
+        return self._with_start_over(problem, error)
+
+    def _with_start_over(self, problem: Problem, error: ClusterbootError) -> Problem:
+        """Tell the user that the copy is incomplete, and return `problem` with the way to start over."""
+        from clusterboot.data.migrate.refusals import CHECK_SOURCE
+
         if not self._shell.json:
             self._shell.note("The source is not fenced. The target has an incomplete copy.")
-        if problem.kind is Kind.NEEDS_RESTORE:
+        if problem.kind is Kind.NEEDS_RESTORE:  # `_reworded` has already added the commands
             return problem
         rerun = _rerun_line(sys.argv[1:], error)
         if problem.exit in SIGNAL_EXITS or not problem.advice:
@@ -335,8 +336,8 @@ class _Run:
         target_words = shlex.quote(self._sides[-1].name)
         if self._ask_pass:
             target_words += " --ask-pass"
-        without_options = f"clusterboot restore {self._quoted_source} {target_words}{self._login.flags()}"
-        restore = " ".join((without_options, *options))
+        plain_restore = f"clusterboot restore {self._quoted_source} {target_words}{self._login.flags()}"
+        restore = " ".join((plain_restore, *options))
         if not self._shell.changed:
             return (restore,)
         # Flush the target before the restore. The incomplete copy may have keys that the source has since
@@ -368,7 +369,7 @@ def _rerun_line(arguments: Sequence[str], error: ClusterbootError) -> str:
     """Return the command line that starts over. That command discards the keys that this run has copied."""
     end_of_options = arguments.index("--") if "--" in arguments else len(arguments)
     own_words = without_option(arguments[:end_of_options], "--existing")
-    if isinstance(error, OutOfTime):
+    if isinstance(error, OutOfTime):  # the same --timeout might stop the next run too
         own_words = without_option(own_words, "--timeout")
     return shlex.join(["clusterboot", *own_words, "--existing", "discard", *arguments[end_of_options:]])
 

@@ -35,9 +35,10 @@ def plan(
     wants_text = form in ("table", "commands", "mermaid")
     if wants_text:  # --format overrides a JSON default from the environment
         shell.ignore_env_default("output")
-    if shell.json or form == "json":
+    if form == "json":
         shell.json = True
-        form = "json"  # -o json overrides --format
+    elif shell.json:  # but -o json on the command line overrides --format
+        form = "json"
     result = plan_fresh(file, strategy)
     shell.warn(result.warnings)
     if form == "commands":

@@ -135,8 +135,10 @@ def restore(
     try:
         result = _run(shell, arguments, resume)
     except ClusterbootError as error:
-        so_far = error.partial_result
-        outcome = so_far if isinstance(so_far, RestoreResult) else RestoreResult(dry_run=dry_run)
+        if isinstance(error.partial_result, RestoreResult):
+            so_far = error.partial_result
+        else:
+            so_far = RestoreResult(dry_run=dry_run)
         # After a timeout, leave --timeout out of the resume command. The next run starts at the first key
         # again, so it would time out too.
         if isinstance(error, OutOfTime):
@@ -146,10 +148,10 @@ def restore(
             problems = _with_resume_command(error.problems, resume)
         else:
             problems = _with_direction(error.problems, direction)
-        wrote_keys = shell.changed and outcome.keys > 0
+        wrote_keys = shell.changed and so_far.keys > 0
         if wrote_keys and not shell.json:
-            shell.note(f"at least {words.large_count(outcome.keys, 'key')} restored so far")
-        document = render.json.restore(outcome, source_names, str(file), problems)
+            shell.note(f"at least {words.large_count(so_far.keys, 'key')} restored so far")
+        document = render.json.restore(so_far, source_names, str(file), problems)
         return shell.fail("restore", problems, document)
     shell.show(
         document=lambda: render.json.restore(result, source_names, str(file)),
@@ -179,6 +181,7 @@ def _run(shell: Shell, arguments: _Arguments, resume: str) -> RestoreResult:
     files = rdb_files([source for source in arguments.sources if not is_live(source)])
 
     def find_when_needed(server: str) -> Iterator[Binary]:
+        """Yield the one binary. As a generator, this looks for it only when it is first asked for."""
         yield find_server(server)
 
     # With or without --server, look up the server binary lazily, because a live source needs no binary.
@@ -266,20 +269,20 @@ def _with_resume_command(problems: Sequence[Problem], resume: str) -> tuple[Prob
     return (first, *others)
 
 
-def _resume_command(arguments: Sequence[str], existing: OnExisting | None) -> str:
+def _resume_command(argv: Sequence[str], existing: OnExisting | None) -> str:
     """Return the command line that resumes the run, with '--existing keep' if --existing was not given.
 
     '--existing replace' is left as it is, because the remaining keys must be replaced too.
     """
     if existing:
-        return _command_with(arguments)
-    return _command_with(arguments, "--existing", "keep")
+        return _command_with(argv)
+    return _command_with(argv, "--existing", "keep")
 
 
-def _command_with(arguments: Sequence[str], *options: str) -> str:
-    """Return the command line for `arguments`, with `options` added before any '--'."""
-    end_of_options = arguments.index("--") if "--" in arguments else len(arguments)
-    return shlex.join(["clusterboot", *arguments[:end_of_options], *options, *arguments[end_of_options:]])
+def _command_with(argv: Sequence[str], *options: str) -> str:
+    """Return 'clusterboot' followed by `argv`, with `options` added before any '--'."""
+    end_of_options = argv.index("--") if "--" in argv else len(argv)
+    return shlex.join(["clusterboot", *argv[:end_of_options], *options, *argv[end_of_options:]])
 
 
 def _origin_warnings(file: Path, topology: Topology) -> Iterator[Problem]:

@@ -80,12 +80,13 @@ def roll(
     access = load_access(file, ConnectOptions(timeout, ask_pass), check=commands_for)
     topology = access.topology
     deadline = access.deadline
-    commands = commands_for(topology)
-    chosen_names = tuple(commands) if nodes else ()  # empty without --node, which means all nodes
+    command_by_name = commands_for(topology)
+    chosen_names = tuple(command_by_name) if nodes else ()  # empty without --node, which means all nodes
     note_default_file(shell.note, file, topology)
     # A roll has no limit on its total time: --timeout applies to each wait without progress, and the user's
     # command has no limit. So each write of progress output gets the full --timeout too.
     limit_each_write(deadline)
+    # The resume command always has --since, so that it skips the nodes restarted since the first run began.
     first_run_start = time.time() if since_timestamp is None else since_timestamp
     restarter = _Restarter(shell, user_command, since=first_run_start)
 
@@ -119,7 +120,8 @@ def roll(
         return _fail(shell, error, restarter)
     shell.warn([problem for problem in result.warnings if problem not in printed_warnings])
     shell.show(
-        document=lambda: render.json.roll(result), text=lambda page: render.text.roll(page, result, commands)
+        document=lambda: render.json.roll(result),
+        text=lambda page: render.text.roll(page, result, command_by_name),
     )
     return Exit.DONE
 
