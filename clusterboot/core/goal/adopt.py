@@ -57,11 +57,12 @@ def _warnings(situation: Situation) -> tuple[Problem, ...]:
     topology = situation.topology
     formats = situation.formats
     before = situation.final.placement.primary_of
-    replacement_by_problem = {}
+    # `difference_warnings` also yields the warnings about shared zones and hosts, but with their usual hints.
+    with_new_hint = {}
     warning_by_domain = shared_domain_warnings(topology.without_leaving, before, formats)
     for domain, problem in warning_by_domain.items():
         rebalanced = final_target(topology, situation.current, formats, rebalance=True)
         hint = rebalance_hint(domain, topology, before=before, after=rebalanced.placement.primary_of)
         if hint:
-            replacement_by_problem[problem] = problem.with_hint(hint)
-    return tuple(replacement_by_problem.get(problem, problem) for problem in difference_warnings(situation))
+            with_new_hint[problem] = problem.with_hint(hint)
+    return tuple(with_new_hint.get(problem, problem) for problem in difference_warnings(situation))

@@ -99,10 +99,9 @@ def describe_with_access(topology: Topology, views: Views, directory: Path) -> T
         return None if path is None else directory / path
 
     def variable_for(password: Secret) -> str:
-        if not variable_by_password:
-            variable_by_password[password] = "REDIS_PASSWORD"
-        elif password not in variable_by_password:
-            variable_by_password[password] = f"REDIS_PASSWORD_{len(variable_by_password) + 1}"
+        if password not in variable_by_password:
+            number = len(variable_by_password) + 1
+            variable_by_password[password] = "REDIS_PASSWORD" if number == 1 else f"REDIS_PASSWORD_{number}"
         return variable_by_password[password]
 
     def with_access(node: Node) -> Node:
@@ -137,14 +136,13 @@ def _member_lines(answers: Answers) -> tuple[dict[str, Peer], list[str]]:
             if not peer.handshake:
                 reports_by_id[peer.id].append(peer)
     members = {}
-    followed_ids = {view.me.primary_id for _, view in answers.values()}
+    ids_with_replicas = {view.me.primary_id for _, view in answers.values()}
     for id_, reports in reports_by_id.items():
         best = max(reports, key=_reliability)
-        was_replaced = "fail" in best.flags and not best.slots and id_ not in followed_ids
         if id_ in answers:
             _, view = answers[id_]
             members[id_] = view.me._replace(ip=best.ip, port=best.port, bus_port=best.bus_port)
-        elif was_replaced:
+        elif "fail" in best.flags and not best.slots and id_ not in ids_with_replicas:
             # A replica has taken over from this failed primary, which will come back as a replica.
             members[id_] = best._replace(flags=best.flags | {"slave"})
         else:
@@ -202,14 +200,15 @@ def _replicas_per_primary(nodes: Collection[Node]) -> int:
     If a dead primary has been replaced, `nodes` has it as a replica without `replica_of`. Such a replica can
     make up for a missing replica in any shard.
     """
-    replica_counts = Counter(node.replica_of for node in nodes)
-    counts = [replica_counts[node.name] for node in nodes if node.role != "replica"]
-    primary_count = len(counts)
-    if primary_count == 0:
+    primaries = [node.name for node in nodes if node.role != "replica"]
+    if not primaries:
         return 0
-    shard_size = len(nodes) // primary_count
-    average = shard_size - 1
-    return average if all(count <= average for count in counts) else 0
+    replica_counts = Counter(node.replica_of for node in nodes)
+    shard_size = len(nodes) // len(primaries)
+    average = shard_size - 1  # rounded down
+    # Only a primary above the average makes the numbers differ. Replaced primaries fill up the other shards.
+    is_uneven = any(replica_counts[name] > average for name in primaries)
+    return 0 if is_uneven else average
 
 
 def _slots_to_declare(owned: Mapping[str, Slots]) -> Mapping[str, Slots | None]:
@@ -236,16 +235,17 @@ def _without_gaps(owned: Mapping[str, Slots]) -> Mapping[str, Slots]:
     """
     starts = []  # the first slot of each range, with its owner
     for id_, slots in owned.items():
-        starts += [(first, id_) for first, _last in slots.ranges]
+        starts += [(start, id_) for start, _end in slots.ranges]
     starts.sort()
     ranges: dict[str, list[tuple[int, int]]] = {id_: [] for id_ in owned}
-    for index, (first, id_) in enumerate(starts):
-        low = 0 if index == 0 else first
+    # Stretch each range up to the start of the next range, and stretch the first range down to slot 0.
+    for index, (start, id_) in enumerate(starts):
+        new_start = 0 if index == 0 else start
         if index + 1 < len(starts):
             next_start, _ = starts[index + 1]
         else:
             next_start = SLOT_COUNT
-        ranges[id_].append((low, next_start - 1))
+        ranges[id_].append((new_start, next_start - 1))
     return {id_: Slots.of(ranges[id_]) for id_ in owned}
 
 
@@ -256,6 +256,7 @@ def _warnings(silent: Sequence[str], gone: Sequence[str]) -> Iterator[Problem]:
         yield warning("members-silent", message, silent[0], hint=hint)
     if gone:
         short_ids = join_few([id_[:8] for id_ in gone])
+        # For example, "1a2b3c4d has no address of its own, so the file lists it in a comment."
         message = (
             f"{short_ids} {inflect('has', gone)} no address of {inflect('its', gone)} own, so the file lists "
             f"{it_or_them(gone)} in a comment."

@@ -15,7 +15,7 @@ from clusterboot.base.slots import Slots
 from clusterboot.base.wording import count_of, join_few, join_words
 from clusterboot.core.goal.primaries import more_primaries_hint, primaries_value
 from clusterboot.core.goal.situation import Situation
-from clusterboot.core.goal.stages import FRESH, slots_owned_and_wanted
+from clusterboot.core.goal.stages import slots_owned_and_wanted
 from clusterboot.core.nodes.versions import RdbFormats, failover_warnings, rdb_readable
 from clusterboot.core.plan.placement import (
     Placement,
@@ -44,11 +44,12 @@ def difference_warnings(situation: Situation) -> Iterator[Problem]:
 
 def _weak_placement(situation: Situation) -> Iterator[Problem]:
     """Yield the placement's warnings, but skip "no slots" for primaries that are about to receive slots."""
-    steps = chain.from_iterable(situation.stages)
-    receivers = {step.peer for step in steps if isinstance(step, MoveSlots)}
     if situation.rebalance and not situation.measured:
         # No moves are planned until the slots are measured, so assume that every node may receive slots.
         receivers = set(situation.target.places)
+    else:
+        steps = chain.from_iterable(situation.stages)
+        receivers = {step.peer for step in steps if isinstance(step, MoveSlots)}
     for problem in situation.target.warnings:
         if problem.kind is Kind.NO_SLOTS and problem.node in receivers:
             continue
@@ -92,33 +93,42 @@ def _primary_count_differs(situation: Situation) -> Iterator[Problem]:
             return  # nodes that have no place yet can still become the missing primaries
     if situation.mid_failover or not current or serving == wanted:
         return
+    hint = _primary_count_hint(topology, serving=serving, wanted=wanted)
+    # The `primaries` key does not count primaries with `slots: none`, so leave them out of the message.
+    uncounted = wanted - topology.primaries if topology.primaries else 0
+    shown_serving = serving - uncounted
+    shown_wanted = wanted - uncounted
+    verb = "is" if shown_serving == 1 else "are"
+    primaries = count_of(shown_serving, "primary", "primaries")
+    message = (
+        f"there {verb} {primaries}, but the topology calls for {shown_wanted}. The current number is kept."
+    )
+    yield warning("primaries-differ", message, hint=hint)
+
+
+def _primary_count_hint(topology: Topology, *, serving: int, wanted: int) -> str:
+    """Return the hint for a cluster that has `serving` primaries instead of `wanted`."""
+    if topology.primaries:
+        return f"run '{REBALANCE}' to change the number of primaries"
     old_value = primaries_value(topology, serving)
     new_value = primaries_value(topology, wanted)
     # If the `primaries` key cannot express a number, `primaries_value` returns the nearest valid value. The
     # gap between the two values then differs from the gap between `serving` and `wanted`.
     key_can_express_both = old_value - new_value == serving - wanted
-    if topology.primaries:
-        hint = f"run '{REBALANCE}' to change the number of primaries"
-        # The `primaries` key does not count primaries with `slots: none`, so leave them out of the message.
-        uncounted = wanted - topology.primaries
-        serving -= uncounted
-        wanted -= uncounted
-    elif key_can_express_both:
-        hint = f"to stay at {old_value}, set 'primaries: {old_value}' in the topology. "
-        hint += f"To change to {new_value}, set 'primaries: {new_value}' and run '{REBALANCE}'"
-    else:  # the topology's roles rule out the current number
-        hint = f"set 'primaries: {new_value}' in the topology and run '{REBALANCE}'"
-    verb = "is" if serving == 1 else "are"
-    primaries = count_of(serving, "primary", "primaries")
-    message = f"there {verb} {primaries}, but the topology calls for {wanted}. The current number is kept."
-    yield warning("primaries-differ", message, hint=hint)
+    if key_can_express_both:
+        return (
+            f"to stay at {old_value}, set 'primaries: {old_value}' in the topology. "
+            f"To change to {new_value}, set 'primaries: {new_value}' and run '{REBALANCE}'"
+        )
+    # The topology's roles rule out the current number.
+    return f"set 'primaries: {new_value}' in the topology and run '{REBALANCE}'"
 
 
 def _fewer_replicas(situation: Situation) -> Iterator[Problem]:
     if not situation.mid_failover:
-        staying = situation.topology.without_leaving
+        topology = situation.topology.without_leaving
         yield from replica_count_warnings(
-            staying, fresh=situation.fresh, target=situation.after_run, current=situation.staying
+            topology, fresh=situation.fresh, target=situation.after_run, current=situation.staying
         )
 
 
@@ -159,13 +169,14 @@ def role_warnings(
     """Yield warnings where the `current` roles differ from those that `fresh` nodes would get."""
     listed_as_primary = (node.name for node in topology.nodes if declared_role(node) == "primary")
     # If a node that is listed as a primary is now a replica, its current primary was promoted in its place.
-    promoted = {current.get(name, FRESH).primary for name in listed_as_primary}
+    promoted = {current[name].primary for name in listed_as_primary if name in current}
     problems: list[Problem] = []
     for node in topology.nodes:
         # Skip a promoted node. It has swapped roles with another node, and that node's warning names both.
         if node.name not in promoted:
             problems += _node_role_warnings(topology, node, current)
     yield from problems
+    # These warnings are yielded last, but the hints below depend on them.
     majority_warnings = list(_majority_at_risk(topology, current, formats))
     already_reported = {problem.node for problem in problems}
     for name, place in current.items():
@@ -189,31 +200,35 @@ def role_warnings(
 
 def _node_role_warnings(topology: Topology, node: Node, current: Places) -> Iterator[Problem]:
     name = node.name
-    wanted = node.replica_of
-    role = declared_role(node)
+    listed_primary = node.replica_of
+    listed_role = declared_role(node)
     place = current.get(name)
     if place is None:
         return
-    if place.role == "replica" and role == "primary":
-        hint = f"'{REBALANCE}' swaps the roles back; or swap them in the topology"
+    if place.role == "replica" and listed_role == "primary":
         primaries = {other for other in current if current[other].role == "primary"}
         if primaries <= declared_primaries(topology):  # there is no primary to swap with
             hint = f"run '{REBALANCE}' to make it a primary; or change its role in the topology"
             if not topology.primaries:
                 hint = f"{more_primaries_hint(topology, current)}, then {hint}"
+        else:
+            hint = f"'{REBALANCE}' swaps the roles back; or swap them in the topology"
         fact = f"{name} is a replica of {place.primary}, but the topology lists it as a primary"
         yield _failover_warning(fact, name, peer=place.primary, hint=hint)
-    elif place.primary and wanted:
-        successor_of_wanted = current.get(wanted, FRESH).primary
-        if place.primary in (wanted, successor_of_wanted):
+    elif place.primary and listed_primary:
+        if place.primary == listed_primary:
             return
-        message = f"{name} replicates {place.primary}, but the topology says {wanted}. It is left as it is."
+        if listed_primary in current and current[listed_primary].primary == place.primary:
+            return  # the listed primary is now a replica in the same shard
+        message = (
+            f"{name} replicates {place.primary}, but the topology says {listed_primary}. It is left as it is."
+        )
         hint = f"'{REBALANCE}' moves {name}; or change the topology"
         yield warning("replica-moved", message, name, peer=place.primary, hint=hint)
-    elif place.role == "primary" and role == "replica":
+    elif place.role == "primary" and listed_role == "replica":
         hint = f"'{REBALANCE}' swaps the roles or drains the node; or change the topology"
         fact = f"{name} is a primary, but the topology lists it as a replica"
-        yield _failover_warning(fact, name, peer=wanted, hint=hint)
+        yield _failover_warning(fact, name, peer=listed_primary, hint=hint)
 
 
 def _majority_at_risk(topology: Topology, current: Places, formats: RdbFormats) -> Iterator[Problem]:
@@ -245,33 +260,34 @@ def _majority_at_risk(topology: Topology, current: Places, formats: RdbFormats) 
     if counts[crowded] <= limit:
         return
     declared = declared_primaries(topology)
-    # Save these two numbers for the message, because the loop below changes `primaries` and `counts`.
-    total = len(primaries)
-    crowd_size = counts[crowded]
+    # Simulate failovers that move primaries out of crowded domains.
+    not_replaced = set(primaries)
+    counts_after = counts.copy()
     to_promote: list[str] = []
     for replica, place in current.items():
         primary = place.primary
-        if primary is None or primary not in primaries:
+        if primary is None or primary not in not_replaced:
             continue
         if primary in declared or declared_role(nodes[replica]) == "replica":
             continue  # the topology specifies these roles
         vacated = domains(primary) - domains(replica)
         entered = domains(replica) - domains(primary)
-        relieves = any(counts[domain] > limit for domain in vacated)
-        has_room = all(counts[domain] < limit for domain in entered)
+        relieves = any(counts_after[domain] > limit for domain in vacated)
+        has_room = all(counts_after[domain] < limit for domain in entered)
         if relieves and has_room and rdb_readable(sent=formats.get(replica), reader=formats.get(primary)):
-            primaries.remove(primary)
+            not_replaced.remove(primary)
             to_promote.append(replica)
-            counts.update(entered)
-            counts.subtract(vacated)
-    if max(counts.values()) <= limit:
-        message = (
-            f"{crowd_size} of {total} primaries are {crowded}. If they fail together, the remaining "
-            "primaries have no majority, so no replica can take over."
-        )
-        hint = f"run CLUSTER FAILOVER on {join_words(to_promote)} to spread the primaries out again"
-        first = to_promote[0]
-        yield warning("majority-at-risk", message, first, peer=current[first].primary, hint=hint)
+            counts_after.update(entered)
+            counts_after.subtract(vacated)
+    if max(counts_after.values()) > limit:
+        return  # the failovers would not be enough
+    message = (
+        f"{counts[crowded]} of {len(primaries)} primaries are {crowded}. If they fail together, the "
+        "remaining primaries have no majority, so no replica can take over."
+    )
+    hint = f"run CLUSTER FAILOVER on {join_words(to_promote)} to spread the primaries out again"
+    first = to_promote[0]
+    yield warning("majority-at-risk", message, first, peer=current[first].primary, hint=hint)
 
 
 def replica_count_warnings(
@@ -299,10 +315,10 @@ def replica_count_warnings(
         hint = f"run '{REBALANCE}' to turn the extra primaries into replicas"
     details = []
     for name in lacking:
-        count = actual[name] or "none"
-        details.append(f"{name} has {count} of {wanted[name]}")
-    primaries = count_of(len(lacking), "primary has", "primaries have")
-    message = f"{primaries} fewer replicas than the topology calls for: {join_few(details)}."
+        count_or_none = actual[name] or "none"
+        details.append(f"{name} has {count_or_none} of {wanted[name]}")
+    primaries_have = count_of(len(lacking), "primary has", "primaries have")
+    message = f"{primaries_have} fewer replicas than the topology calls for: {join_few(details)}."
     yield warning("replicas-fewer", message, lacking[0], peer=spare, hint=hint)
 
 

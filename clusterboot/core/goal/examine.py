@@ -90,6 +90,7 @@ def examine(
     else:
         adopted = _adopt_fresh_nodes(topology, views)
     target = adopted.target
+    # If a node is away, `target` ignores the running cluster, so take the replicas' primaries from the views.
     primary_of = primary_by_replica(views) if away else target.primary_of
 
     absent_ids = (*away.values(), *topology.gone)
@@ -101,8 +102,9 @@ def examine(
     # separate clusters, and only the cause should be reported.
     has_clone = any(problem.urgency is Urgency.CLONE for problem in refusals)
     if not has_clone:
-        to_confirm = adopted.unconfirmed.difference(seen_before)
-        refusals += tuple(problem for problem in adopted.refusals if problem not in to_confirm)
+        # An unconfirmed refusal counts only if the previous look had it too.
+        seen_only_once = adopted.unconfirmed.difference(seen_before)
+        refusals += tuple(problem for problem in adopted.refusals if problem not in seen_only_once)
         if away or not mesh_only:
             refusals += preflight.replication_refusals(primary_of, views, topology.nodes)
     if not away and not views.fresh:
@@ -119,6 +121,7 @@ def examine(
             plan = plan._replace(steps=plan.meets)
         else:
             plan = plan._replace(steps=drop_steps + plan.steps)
+        # There were no refusals so far. This last check comes here because it needs the plan's MEETs.
         refusals = preflight.loopback_refusals(topology, plan.meets, views)
     ids = {**views.id_by_name, **away}
     judge = Judge(target, ids, mesh_only=mesh_only or bool(away), gone=topology.gone)

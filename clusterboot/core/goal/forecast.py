@@ -39,16 +39,16 @@ def forecast_run(
     names = {id_: name for name, id_ in goal.judge.ids.items()}
     names |= {leaver.id: leaver.name for leaver in leavers}
     before, down = _members(views, names)
-    formed = dict(goal.target.places)
     if not rebalance:
+        places = dict(goal.target.places)
         for name, place in before.items():
-            if name not in formed:
-                formed[name] = FRESH if name in down else place
-        return Forecast(before, after=formed, down=down)
+            if name not in places:
+                places[name] = FRESH if name in down else place
+        return Forecast(before, after=places, down=down)
     current, _orphans = current_places(topology, views)
     usage = contents or SlotUsage(topology.balance, keys={})
     after, steps = _play_stages(topology, current, views, usage)
-    after_first_plan = apply_steps(formed, chain.from_iterable(goal.stages))
+    after_first_plan = apply_steps(goal.target.places, chain.from_iterable(goal.stages))
     slots_known = contents is not None or not balances_by_contents(topology, views)
     if slots_known:
         more_steps = any(after_first_plan[name] != place for name, place in after.items())
@@ -82,8 +82,8 @@ def forecast_takeover(
         return only_takeovers
     listed = {name: places[name] for name in topology.names if name in places}
     current = fixed_places(topology, listed)
-    follows_lost_node = any(name not in views for name in current)
-    if follows_lost_node:
+    # All listed nodes answer, so a name without a view is a lost primary that a replica still follows.
+    if any(name not in views for name in current):
         return only_takeovers
     unmeasured = SlotUsage(topology.balance, keys={})
     after, later_steps = _play_stages(topology, current, views, unmeasured)
@@ -109,6 +109,7 @@ def forecast_roll(planned: RollResult) -> Forecast:
 def _members(views: Views, known_names: Mapping[str, str]) -> tuple[dict[str, Place], frozenset[str]]:
     """Return the current places of all members, and the members that are down. Fresh nodes are left out."""
     absent = {}
+    # Name each member. Later sources override earlier ones: its address, `known_names`, and then its view.
     names = {}
     for peer in views.lines:
         if peer.id not in views.name_by_id and not peer.handshake:
@@ -125,6 +126,7 @@ def _members(views: Views, known_names: Mapping[str, str]) -> tuple[dict[str, Pl
         knows_other_nodes = len(view.peers) > 1
         if knows_other_nodes or view.me.slots:
             lines.append(view.me)
+    # An absent member keeps only the slots that no answering node serves.
     lines += [peer._replace(slots=peer.slots - views.served_slots) for peer in absent.values()]
     places = {}
     for line in lines:
@@ -181,7 +183,7 @@ def fixed_places(topology: Topology, places: Places) -> dict[str, Place]:
         primary = place.primary
         if not primary:
             continue
-        primary_is_empty = not fixed.get(primary, FRESH).slots
+        primary_is_empty = primary not in fixed or not fixed[primary].slots
         primary_stays_empty = primary_is_empty and primary not in topology.leaving
         if name in topology.leaving and primary_stays_empty:
             continue  # this replica is retiring, so its empty primary is free to take another place

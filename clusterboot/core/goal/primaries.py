@@ -61,32 +61,33 @@ def surplus_primaries(
     # If the topology lists a new node as a primary, a primary without slots is demoted to make room for it.
     # This happens even if the topology does not set `primaries`.
     joining_count = len(declared - current.keys())
-    too_many_once_joined = max(0, too_many + joining_count)
+    too_many_once_joined = max(0, too_many + joining_count)  # `too_many` is negative if there are too few
     demote_count = min(joining_count, too_many_once_joined)
     if topology.primaries:
         demote_count = max(demote_count, too_many)
     slotless = [name for name in undeclared if not current[name].slots]
-    empty = slotless[:demote_count]
+    empty = slotless[:demote_count]  # the primaries without slots that are demoted
     if not topology.primaries or too_many <= len(empty):
         return empty
+    # Demoting the primaries without slots is not enough, so choose which of the serving primaries to keep.
     serving = [name for name in undeclared if name not in empty]
     # Primaries that have already given up most of their slots are the first to be demoted.
     shard_count = max(1, len(successors))
     even_share = SLOT_COUNT // shard_count
     half_share = even_share // 2
-    drained = {name for name in serving if len(current[name].slots) < half_share}
+    mostly_drained = {name for name in serving if len(current[name].slots) < half_share}
     nodes = {node.name: node for node in topology.nodes}
     leader_of = {name: nodes[successors[name]] for name in serving}
 
     def best_first(name: str) -> tuple[int, tuple[float, int]]:
-        drained_penalty = 1 if name in drained else 0
+        drained_penalty = 1 if name in mostly_drained else 0
         return drained_penalty, _rank(leader_of[name], planned)
 
     serving.sort(key=best_first)
-    fixed = [node for node in topology.nodes if node.name in declared]
+    declared_nodes = [node for node in topology.nodes if node.name in declared]
     leaders = [leader_of[name] for name in serving]
     keep_count = len(undeclared) - too_many
-    kept = {node.name for node in pick_evenly(leaders, taken=fixed, count=keep_count)}
+    kept = {node.name for node in pick_evenly(leaders, taken=declared_nodes, count=keep_count)}
     return empty + [name for name in serving if successors[name] not in kept]
 
 
@@ -103,17 +104,20 @@ def spare_replicas(
     to_promote = _replicas_to_promote(topology, current, successors)
     primaries = {*successors.values(), *to_promote}
     eligible = [node for node in topology.nodes if declared_role(node) != "replica"]
+    # New nodes count as primaries, so they are used before any replica.
     taken = [node for node in eligible if node.name in primaries or node.name not in current]
-    others = current.keys() - primaries
-    spare = [node for node in eligible if node.name in others and current[node.name].primary]
+    non_primaries = current.keys() - primaries
+    spare = [node for node in eligible if node.name in non_primaries and current[node.name].primary]
     spare.sort(key=lambda node: _rank(node, planned))
-    replica_counts = Counter(current[node.name].primary for node in topology.nodes if node.name in others)
     missing_count = primary_count(topology) - len(taken)
     # Barred replicas have cluster-replica-no-failover yes. Use them only if there are too few other replicas.
     barred_worst_first = [node for node in reversed(spare) if node.name in topology.barred]
     excess = max(0, len(spare) - missing_count)
     unwanted = barred_worst_first[:excess]
     candidates = [node for node in spare if node not in unwanted]
+    replica_counts = Counter(
+        current[node.name].primary for node in topology.nodes if node.name in non_primaries
+    )
     picked = _pick_spares(
         candidates, taken=taken, count=missing_count, current=current, replica_counts=replica_counts
     )
@@ -141,10 +145,10 @@ def primaries_value(topology: Topology, primaries: int) -> int:
     """Return the value of the `primaries` key for this many primaries, or the nearest valid value."""
     maximum = sum(1 for node in topology.nodes if declared_role(node) != "replica")
     declared = declared_primaries(topology)
-    given = [node.slots for node in topology.nodes if node.slots is not None]
+    fixed_slots = [node.slots for node in topology.nodes if node.slots is not None]
     minimum = len(declared)
-    all_have_fixed_slots = len(given) == len(declared)
-    if all_have_fixed_slots and union(given) != ALL_SLOTS:
+    all_have_fixed_slots = len(fixed_slots) == len(declared)
+    if all_have_fixed_slots and union(fixed_slots) != ALL_SLOTS:
         minimum += 1  # some primary has to take the slots that the topology does not assign
     valid = min(max(primaries, minimum), maximum)
     # The key does not count primaries with `slots: none`.
@@ -171,7 +175,8 @@ def _pick_spares(
 ) -> Iterator[str]:
     """Yield the names of `count` replicas from `spare` to promote.
 
-    Prefer the zone and host with the fewest primaries, then the shard with the most replicas.
+    Prefer the zone and host with the fewest primaries, then the shard with the most replicas. Each pick is
+    removed from `spare` and subtracted from `replica_counts`.
     """
     zones = Counter(node.zone for node in taken)
     hosts = Counter((node.zone, node.host) for node in taken)

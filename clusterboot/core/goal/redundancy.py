@@ -32,11 +32,10 @@ _Rule = Callable[[Topology, Places, Places], Problem | None]
 def redundancy_warnings(topology: Topology, forecast: Forecast) -> Iterator[Problem]:
     """Yield a warning for each kind of failure that the cluster survives now, but not after the run."""
     listed = set(topology.names)
-    before = {}
+    before = {}  # only the working members that the topology lists, and whose primary it lists too
     for name, place in forecast.before.items():
         primary = place.primary or name
-        is_listed_with_primary = name in listed and primary in listed
-        if is_listed_with_primary and name not in forecast.down:
+        if name in listed and primary in listed and name not in forecast.down:
             before[name] = place
     served_count = sum(len(place.slots) for place in before.values())
     assigned_slots = union(place.slots for place in forecast.before.values())
@@ -58,9 +57,14 @@ def _replica_counts(places: Places) -> dict[str, int]:
     return {name: counts[name] for name, place in places.items() if place.slots}
 
 
+def _slot_owners(places: Places) -> list[str]:
+    """Return the primaries that own slots."""
+    return [name for name, place in places.items() if place.slots]
+
+
 def _too_few_primaries(_: Topology, before: Places, after: Places) -> Problem | None:
-    old_count = len(_replica_counts(before))
-    new_count = len(_replica_counts(after))
+    old_count = len(_slot_owners(before))
+    new_count = len(_slot_owners(after))
     drops_below_minimum = old_count >= _MIN_PRIMARIES and new_count < _MIN_PRIMARIES
     if not drops_below_minimum:
         return None
@@ -95,9 +99,10 @@ def _too_few_replicas(topology: Topology, before: Places, after: Places) -> Prob
         who = f"all {len(new_replicas)} primaries"
     else:
         who = join_few(names)
-    how = f"with fewer replicas than 'replicas: {wanted}' calls for"
     if without_replica:
         how = f"without a replica, so {inflect('its', without_replica)} keys have no second copy"
+    else:
+        how = f"with fewer replicas than 'replicas: {wanted}' calls for"
     message = f"this change leaves {who} {how}."
     return warning("replicas-given-up", message, names[0])
 
@@ -125,7 +130,7 @@ def _single_point_of_failure(topology: Topology, before: Places, after: Places) 
 
 def _fatal_domains(places: Places, domains: Mapping[str, str]) -> Iterator[str]:
     """Yield each zone or host whose loss would stop the cluster, with the reason."""
-    owners = _replica_counts(places)
+    owners = _slot_owners(places)
     owners_by_domain = Counter(domains[name] for name in owners if name in domains)
     for domain, count in owners_by_domain.items():
         survivors = len(owners) - count
@@ -152,7 +157,7 @@ def _keeping_edits(rule: _Rule, topology: Topology, before: Places, after: Place
     """Yield up to two topology edits that satisfy `rule`: one keeps the same nodes, and one adds nodes."""
     old_replicas = _replica_counts(before)
     old_count = len(old_replicas)
-    new_count = len(_replica_counts(after))
+    new_count = len(_slot_owners(after))
     fewest_primaries = min(old_count, _MIN_PRIMARIES)
     # With this many primaries, a cluster that can fail over now can still do so after the run.
     enough_primaries = max(new_count, fewest_primaries)
@@ -176,7 +181,7 @@ def _keeping_edits(rule: _Rule, topology: Topology, before: Places, after: Place
         bigger = topology._replace(nodes=(*topology.nodes, *added))
         with_more_nodes = [bigger, bigger._replace(primaries=enough_primaries)]
 
-    working = []
+    working = []  # the first edit from each list that satisfies the rule
     for options in (with_same_nodes, with_more_nodes):
         for edited in options:
             if edited == topology:
@@ -211,9 +216,9 @@ def _satisfies(rule: _Rule, edited: Topology, before: Places, after: Places, *, 
             return False  # retiring nodes is refused if it leaves too few replicas
     # Apply the rule with the original value of `replicas`. Otherwise, lowering that value would be enough to
     # satisfy the rule.
-    wanted = edited._replace(replicas=wanted_replicas)
+    to_check = edited._replace(replicas=wanted_replicas)
     for outcome in (if_edited_before, if_edited_after):
-        if rule(wanted, before, outcome) or _too_few_primaries(wanted, before, outcome):
+        if rule(to_check, before, outcome) or _too_few_primaries(to_check, before, outcome):
             return False
     return True
 

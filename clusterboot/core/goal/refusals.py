@@ -190,6 +190,7 @@ def _failing_members(situation: Situation) -> Iterator[Problem]:
     # Do not refuse if members have lost each other's addresses. They flag each other as failing only until
     # the run sends its MEETs, and the MEETs come before the stages.
     groups_with_links = connected_groups(views)
+    # With `connected=False`, nodes that list each other form a group even if they have no link.
     groups_ignoring_links = connected_groups(views, connected=False)
     needs_meets = len(groups_with_links) > len(groups_ignoring_links)
     if needs_meets:
@@ -215,6 +216,7 @@ def _too_many_leave(situation: Situation) -> Iterator[Problem]:
         return
     drained = situation.final.drained
     owners = [name for name, place in situation.current.items() if place.slots]
+    # Unlike `topology.leaving`, this list also has the owners that stay in the cluster as replicas.
     leaving = [name for name in owners if name in topology.leaving or name in drained]
     max_leaving = len(owners) // 2
     excess = len(leaving) - max_leaving
@@ -223,7 +225,7 @@ def _too_many_leave(situation: Situation) -> Iterator[Problem]:
     verb = "leave or become replicas"
     primaries_setting = primaries_key_text(topology.without_leaving, situation.after_run.places)
     hint = f"set {primaries_setting} to drain them in stages"
-    if drained.issubset(topology.leaving):
+    if drained.issubset(topology.leaving):  # all of them retire, so none becomes a replica
         verb = "leave"
         deferred = join_words(leaving[-excess:])
         hint = f"use two runs, and in the first, list {deferred} under 'nodes' instead of 'retire'; or {hint}"
@@ -270,6 +272,7 @@ def _writes_would_stop(situation: Situation) -> Iterator[Problem]:
     stricter = [name for name in views if needed[name] > new_minimum]
     message = f"{join_few(blocked)} would drop below min-replicas-to-write and reject all writes."
     step = "if every write has to reach a replica, add nodes to the topology instead, and stop here"
+    # The setting must stay lower if the shortage outlasts the run. Otherwise, only the run needs the change.
     if any(at_end[name] < needed[name] for name in blocked):
         hint = f"lower min-replicas-to-write to {new_minimum}, and make the same change in the config files"
         when = "only after you have added enough replicas"
