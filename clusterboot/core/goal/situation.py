@@ -52,6 +52,7 @@ class Situation:
         self.fresh = place_nodes(topology.without_leaving, formats=self.formats)
         self.target = next_target(topology, self.current, self.final)
         self.stages: tuple[tuple[Step, ...], ...] = ()
+        # The next target changes even with `slots: none`, but such a topology has no stages.
         if rebalance:
             self.target = _keep_primaries_with_keys(self.target, views)
         if rebalance and topology.slots != "none":
@@ -125,7 +126,7 @@ def current_places(topology: Topology, views: Views) -> tuple[dict[str, Place], 
             places.setdefault(root, Place("primary"))
             continue
         # The chain ends at `root`, a replica. Either the primary of `root` has no view, or the chain loops.
-        gone = _line_of_primary(views[root])
+        gone = _line_of_primary(views[root])  # what `root` still knows about its primary
         if gone is not None:
             unserved = gone.slots - views.served_slots
             if unserved:
@@ -137,6 +138,8 @@ def current_places(topology: Topology, views: Views) -> tuple[dict[str, Place], 
                 else:
                     places[name] = Place("replica", successor.name)
                 continue
+        # There are no slots to take over, so the replica gets no place. Outside a loop, it is an orphan only
+        # if it does not list its own primary.
         is_loop = primary_of[root] is not None
         if is_loop or _line_of_primary(views[name]) is None:
             orphans[name] = primary

@@ -90,8 +90,9 @@ def final_target(topology: Topology, current: Places, formats: RdbFormats, *, re
     demoted = {*outgoing, *surplus} - topology.leaving
     # A demoted primary is unplaced only if it has no successor. Otherwise it becomes its successor's replica.
     unplaced = topology.leaving | (demoted - successors.keys())
+    # A retiring primary is unplaced even if it has a successor, but it is then not drained.
     without_successor = (name for name in unplaced if name not in successors)
-    drained = {name for name in without_successor if current.get(name, FRESH).slots}
+    drained = {name for name in without_successor if name in current and current[name].slots}
     places = _places_after_failovers(current, successors, unplaced)
     if rebalance:
         for name in spares:
@@ -107,11 +108,16 @@ def final_target(topology: Topology, current: Places, formats: RdbFormats, *, re
     promoted = list(spares)
     already_chosen = {*spares, *successors.values()}
     for name, place in placement.places.items():
-        was_replica = bool(current.get(name, FRESH).primary)
+        was_replica = bool(_primary_of(name, current))
         becomes_primary = was_replica and place.role == "primary"
         if becomes_primary and name not in already_chosen:
             promoted.append(name)
     return FinalTarget(placement, successors, drained=frozenset(drained), promoted=tuple(promoted))
+
+
+def _primary_of(name: str, places: Places) -> str | None:
+    """Return the primary that a node replicates, or None if the node is a primary or has no place."""
+    return places[name].primary if name in places else None
 
 
 def _places_after_failovers(
@@ -161,7 +167,7 @@ def _choose_successors(
     additional = additional_primaries(staying, current, shard_count) if rebalance else ()
     candidates: dict[str, str] = {}  # maps each replica that may take over to its current primary
     for node in staying.nodes:
-        current_primary = current.get(node.name, FRESH).primary
+        current_primary = _primary_of(node.name, current)
         may_take_over = declared_role(node) != "replica" and node.name not in additional
         if current_primary and may_take_over:
             candidates[node.name] = current_primary
@@ -170,12 +176,13 @@ def _choose_successors(
     remaining_count = shard_count - len(outgoing)
     shortfall = primary_count(staying) - remaining_count - len(joining) - len(additional)
 
-    def staying_then_with_candidate(primary: str) -> tuple[bool, bool]:
+    def replacement_order(primary: str) -> tuple[bool, bool]:
+        """Sort the primaries that stay first, and then the primaries whose own replica can take over."""
         is_leaving = primary in leaving
         lacks_candidate = primary not in candidates.values()
         return is_leaving, lacks_candidate  # False sorts first
 
-    by_need = sorted(outgoing, key=staying_then_with_candidate)
+    by_need = sorted(outgoing, key=replacement_order)
     replacement_count = max(0, shortfall)
     # These primaries need no replacement, because their slots can go to the other primaries.
     dispensable = set(by_need[replacement_count:])
@@ -185,7 +192,7 @@ def _choose_successors(
     successors: dict[str, str] = {}
     for replica, primary in pairs:
         if replica not in candidates or primary in successors:
-            continue
+            continue  # a better pair already has this replica or this primary
         swaps_roles = candidates[replica] == primary and primary not in leaving
         # A swap within a shard is always accepted, unless the topology sets `primaries`. With that key, the
         # shard may be surplus, so the swap needs a `shortfall` or a replica that is listed as a primary.
@@ -251,11 +258,11 @@ def _reassigned_replicas(topology: Topology, current: Places) -> dict[str, Place
     """Return the new places of the replicas for which the topology names a different primary."""
     replicas: dict[str, Place] = {}
     for node in topology.nodes:
-        primary = current.get(node.name, FRESH).primary
+        primary = _primary_of(node.name, current)
         wanted = node.replica_of
         if primary is not None and wanted is not None:
             # If the wanted primary is now a replica itself, join its shard.
-            new_primary = current.get(wanted, FRESH).primary or wanted
+            new_primary = _primary_of(wanted, current) or wanted
             if new_primary not in (primary, node.name):
                 replicas[node.name] = Place("replica", new_primary)
     return replicas
@@ -288,7 +295,7 @@ def next_target(topology: Topology, current: Places, final: FinalTarget) -> Plac
         if place.slots:
             # If this node is still a replica, give its unserved slots to a current primary instead. Replicas
             # are promoted only once all slots are served.
-            current_primary = current.get(name, FRESH).primary or name
+            current_primary = _primary_of(name, current) or name
             owner = predecessors.get(name, current_primary)
             unserved[owner] = unserved.get(owner, NO_SLOTS) | (place.slots - served)
     places: dict[str, Place] = {}
@@ -300,13 +307,13 @@ def next_target(topology: Topology, current: Places, final: FinalTarget) -> Plac
             place = FRESH
         else:
             place = at_end[name]
-        if name not in current and place.primary is not None:
-            # If a new replica's final primary has yet to take over, attach it to the shard's current primary.
-            predecessor = predecessors.get(place.primary, place.primary)
-            current_primary = current.get(predecessor, FRESH).primary or predecessor
-            place = Place("replica", current_primary)
+            if place.primary is not None:
+                # If the final primary has yet to take over, attach the new replica to the current primary.
+                predecessor = predecessors.get(place.primary, place.primary)
+                current_primary = _primary_of(predecessor, current) or predecessor
+                place = Place("replica", current_primary)
         if place.role == "primary":
-            owned = current.get(name, FRESH).slots
+            owned = current[name].slots if name in current else NO_SLOTS
             place = place._replace(slots=owned | unserved.get(name, NO_SLOTS))
         places[name] = place
     return Placement(places, final.placement.warnings)
@@ -346,8 +353,7 @@ def plan_stages(
     if contents is None and balances_by_contents(topology, views):
         return _without_empty(stages)
     moves: tuple[MoveSlots, ...] = ()
-    owners_are_known = bool(owned)
-    if owners_are_known:
+    if owned:  # empty if the owners cannot be known
         moves = _move_steps(owned, wanted, contents)
         after_moves += _demotions(current, final)
     dead: list[Leaver] = []
@@ -389,9 +395,9 @@ def _move_stages(
     """
     owner_count = sum(1 for slots in owned.values() if slots)
     waiting = [name for name in owned if name in drained]
-    while steps:
+    while steps:  # `steps` shrinks to the moves that are left for later stages
         half = max(1, owner_count // 2)
-        waiting = waiting[half:]  # these are drained in later stages
+        waiting = waiting[half:]  # this stage drains the first `half`, and the others wait for later stages
         owner_count -= half
         yield tuple(step for step in steps if step.node not in waiting)
         steps = [step for step in steps if step.node in waiting]
@@ -401,9 +407,9 @@ def _demotions(current: Places, final: FinalTarget) -> list[Replicate]:
     """Return the steps that turn drained primaries into replicas, without a failover."""
     primaries = {name for name, place in current.items() if place.role == "primary"}
     failing_over = {name for name in final.successors if current[name].slots}
-    drained = primaries - failing_over
-    replicas = final.placement.primary_of.items()
-    return [Replicate(name, primary) for name, primary in replicas if name in drained]
+    not_failing_over = primaries - failing_over
+    primary_of = final.placement.primary_of
+    return [Replicate(name, primary) for name, primary in primary_of.items() if name in not_failing_over]
 
 
 def _replicate_steps(current: Places, final: FinalTarget) -> tuple[list[Replicate], list[Replicate]]:
@@ -419,7 +425,7 @@ def _replicate_steps(current: Places, final: FinalTarget) -> tuple[list[Replicat
     before_moves: list[Replicate] = []
     after_moves: list[Replicate] = []
     for name, primary in final.placement.primary_of.items():
-        current_primary = current.get(name, FRESH).primary
+        current_primary = _primary_of(name, current)
         if current_primary is None:
             continue
         if primary == final.successors.get(current_primary, current_primary):
@@ -465,11 +471,11 @@ def slots_owned_and_wanted(
                 wanted[primary] = node.slots
     owned_count = sum(len(slots) for slots in owned.values())
     if owned_count != SLOT_COUNT or union(owned.values()) != ALL_SLOTS:
-        return {}, {}
+        return {}, {}  # some slot has two owners, or no owner
     claimed = union(want for want in wanted.values() if isinstance(want, Slots))
     has_weights = any(not isinstance(want, Slots) for want in wanted.values())
     if claimed != ALL_SLOTS and not has_weights:
-        return {}, {}
+        return {}, {}  # no primary takes the slots that the topology leaves unassigned
     return owned, wanted
 
 

@@ -91,9 +91,9 @@ def conversion_report(
         fenced = fenced_problem([name], undo)._replace(exit=Exit.NODE)
         return StandaloneResult(topology, nodes=(row,), reasons=(fenced,))
     needed = [f"'{setting}'" for setting in _needed_settings(view)]
-    message = f"{name} is a standalone server, not a cluster node."
     ask_pass_option = " --ask-pass" if ask_pass else ""
     hint, *later_steps = _steps(node, view, needed, login=login, ask_pass_option=ask_pass_option)
+    message = f"{name} is a standalone server, not a cluster node."
     problem = node_problem("cluster-disabled", message, name, hint=hint, extra_lines=tuple(later_steps))
     if is_replica:
         return StandaloneResult(topology, nodes=(row,), reasons=(problem,))
@@ -120,13 +120,13 @@ def _needed_settings(view: View) -> Iterator[str]:
 
 
 def _steps(node: Node, view: View, needed: Sequence[str], login: str, ask_pass_option: str) -> Iterator[str]:
+    """Yield the steps to convert the server. `needed` has the settings that every node needs, in quotes."""
     if view.info.get("role") == "slave":
         status = f"clusterboot status {view.sync_source}{login}{ask_pass_option}"
         yield f"start with its primary: run '{status}' for the steps"
         return
-    settings = list(needed)
+    settings = list(needed)  # this server may also need its own bus port
     address = node.address
-    up = "clusterboot up topology.yaml"
     has_custom_bus_port = node.bus_port is not None and node.bus_port != node.port + BUS_OFFSET
     if has_custom_bus_port:
         is_version_known = view.version.major > 0
@@ -143,6 +143,7 @@ def _steps(node: Node, view: View, needed: Sequence[str], login: str, ask_pass_o
     volatile = view.config.get("save") == "" and view.config.get("appendonly") == "no"
     reason = "its keys are only in memory" if volatile else "this keeps its keys"
     yield f"run 'SHUTDOWN SAVE' on it ({reason}), and start it again"
+    up = "clusterboot up topology.yaml"
     yield (
         f"run 'clusterboot init {address}{login}', then '{up}{ask_pass_option}'. Clients get errors until "
         "you do"
@@ -203,11 +204,11 @@ def _setup_warnings(server: Standalone, view: View, needed: Sequence[str]) -> It
 
 def _command_warnings(view: View, server: Standalone) -> Iterator[Problem]:
     """Yield warnings about commands that clients use and that a cluster supports only in part."""
-    calls = command_calls(server.info)
+    all_calls = command_calls(server.info)
     maybe_from_copying = []
-    if any(name in calls for name in _COPY_COMMANDS):
-        maybe_from_copying = [name for name in _SENT_WHILE_COPYING if name in calls]
-    calls = {name: count for name, count in calls.items() if name not in maybe_from_copying}
+    if any(name in all_calls for name in _COPY_COMMANDS):
+        maybe_from_copying = [name for name in _SENT_WHILE_COPYING if name in all_calls]
+    calls = {name: count for name, count in all_calls.items() if name not in maybe_from_copying}
     multi_key_rows = [row for row in server.commands if isinstance(row, list) and _is_multi_key(row)]
     multi_key_commands = {str(row[0]) for row in multi_key_rows}  # a row starts with the command's name
     database_limit = "there is only database 0"
@@ -224,10 +225,10 @@ def _command_warnings(view: View, server: Standalone) -> Iterator[Problem]:
         (_NODE_COMMANDS, "each primary handles only its own keys", "send these commands to every primary"),
     )
     for commands, limit, hint in limits:
-        limited = [name for name in calls if name in commands]
-        if limited:
-            limited.sort(key=lambda name: -calls[name])
-            listed = join_few([_with_call_count(name, calls[name]) for name in limited])
+        used = [name for name in calls if name in commands]
+        if used:
+            used.sort(key=lambda name: -calls[name])
+            listed = join_few([_with_call_count(name, calls[name]) for name in used])
             message = f"clients use {listed}. In a cluster, {limit}."
             yield warning("commands-limited", message, view.name, hint=hint)
     if maybe_from_copying:

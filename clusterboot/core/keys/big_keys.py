@@ -123,12 +123,13 @@ async def measure_keys(
 
     `keys` has the key count of each slot. Raises NodeFailed.
     """
-    safe_bytes = node_timeout / 2 / MAX_SECONDS_PER_BYTE
+    max_seconds = node_timeout / 2
+    safe_bytes = max_seconds / MAX_SECONDS_PER_BYTE  # a key of any type is copied in time up to this size
     reported_bytes = to_int(source.info.get("used_memory_dataset", ""))
     dataset_bytes = reported_bytes if reported_bytes else inf  # if unknown, it may be huge
     if not keys or dataset_bytes < min(safe_bytes, _TINY_DATASET_BYTES):
         return KeySizes()
-    totals: Counter[int] = Counter()
+    bytes_by_slot: Counter[int] = Counter()
     slowest = KeyCost(key="")  # a placeholder that takes no time
     note_progress = progress_counter("measure", source.name, slots)
     try:
@@ -136,7 +137,7 @@ async def measure_keys(
             batches = iter_key_sizes(fleet, source.name, database, slots, keys, min_bytes=_SMALL_KEY_BYTES)
             async for batch in batches:
                 for key, size in batch:
-                    totals[slot_of(key)] += size
+                    bytes_by_slot[slot_of(key)] += size
                     if size > safe_bytes:
                         cost = await measure_key(fleet, source.name, database, key)
                         if cost.seconds > slowest.seconds:
@@ -150,9 +151,9 @@ async def measure_keys(
         # the whole dataset is good enough to set the pace.
         average_bytes = dataset_bytes / source.key_count
         return KeySizes(key_bytes=dict.fromkeys(keys, average_bytes))
-    key_bytes = {slot: total / keys.get(slot, 1) for slot, total in totals.items()}
+    key_bytes = {slot: total / keys.get(slot, 1) for slot, total in bytes_by_slot.items()}
     refusals = []
-    if slowest.seconds > node_timeout / 2:
+    if slowest.seconds > max_seconds:
         refusals.append(slow_key_refusal(source, slowest, node_timeout))
     return KeySizes(key_bytes=key_bytes, refusals=refusals)
 
@@ -182,12 +183,13 @@ def slow_key_refusal(
     `waited` is how many seconds a failed MIGRATE ran. `slot_open` means that the move has begun, so the hint
     does not offer to leave the slot on the source.
     """
-    seconds = max(cost.seconds, 2 * waited)
+    seconds = max(cost.seconds, 2 * waited)  # assume that a failed MIGRATE was at most half done
     slot = slot_of(cost.key)
     # Suggest four times the estimate, because the first MIGRATE waits for only a quarter of the node timeout.
     # Add a margin, because the hosts may get busier.
     timeout_ms = 1000 * ceil(4 * seconds + 1)
-    hint = f"set cluster-node-timeout to {timeout_ms} on all nodes {_until_moved(current_timeout(source))}; "
+    set_back_or_split = _set_back_or_split(current_timeout(source))
+    hint = f"set cluster-node-timeout to {timeout_ms} on all nodes {set_back_or_split}; "
     if slot_open or slot in source.me.open_slots:
         hint += "then rerun the same command to resume"
     else:
@@ -204,12 +206,12 @@ _QUERY_BUFFER_BYTES = 2**30
 def bulk_limit_refusal(source: View, target: View, cost: KeyCost, max_bytes: int) -> Problem:
     """Return the refusal to copy a key that is larger than the `max_bytes` that `target` accepts."""
     limit = cost.size * 5 // 4  # with a margin of 25 %
-    excess = f"more than {target.name} accepts as a single value (proto-max-bulk-len)"
-    hint = f"set proto-max-bulk-len to {limit} on {target.name} {_until_moved(max_bytes)}; "
+    hint = f"set proto-max-bulk-len to {limit} on {target.name} {_set_back_or_split(max_bytes)}; "
     if limit > _QUERY_BUFFER_BYTES:
         hint += "client-query-buffer-limit must be at least as high; "
     hint += "then rerun the same command to resume"
     description = _describe(source, cost)
+    excess = f"more than {target.name} accepts as a single value (proto-max-bulk-len)"
     return refusal("key-too-big", f"{description}, {excess}.", source.name, peer=target.name, hint=hint)
 
 
@@ -218,7 +220,8 @@ def current_timeout(view: View) -> str:
     return view.config.get("cluster-node-timeout", "its current value")
 
 
-def _until_moved(original: int | str) -> str:
+def _set_back_or_split(original: int | str) -> str:
+    """Return the words that follow "set X to Y" in a hint. `original` is the setting's current value."""
     return f"(and back to {original} once the key has moved), or split the key"
 
 

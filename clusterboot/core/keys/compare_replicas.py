@@ -47,8 +47,9 @@ async def with_replica_diffs(fleet: Asker, views: Views, until: float) -> Views:
 
         async def compare(replica: View) -> View:
             difference = await _compare(fleet, replica, source, budget_end)
-            covered = replica is newest or bytes_ahead_of_replica(replica, newest) <= 0
-            if not covered:
+            if replica is newest or bytes_ahead_of_replica(replica, newest) <= 0:
+                covered = True
+            else:
                 difference_to_newest = await _compare(fleet, replica, newest, budget_end)
                 covered = difference_to_newest.harmless
             difference = difference._replace(covered_by_newest=covered)
@@ -131,15 +132,16 @@ class _Comparison:
         # its primary deletes them, but EXISTS reports them as missing.
         on_replica = await ask_per_key(fleet, replica.name, database, "EXISTS", keys)
         on_other = await ask_per_key(fleet, other.name, database, "EXISTS", keys)
-        exists_on_other = {}  # has an entry for each key that exists on the replica
+        # This dict has only the keys that exist on the replica, so its size is the number of compared keys.
+        exists_on_other = {}
         for key, replica_reply, other_reply in zip(keys, on_replica, on_other, strict=True):
             if replica_reply == 1:
                 exists_on_other[key] = other_reply == 1
         shared = [key for key, exists in exists_on_other.items() if exists]
-        same = await small_equal_keys(fleet, replica, other, database, shared)
+        known_equal = await small_equal_keys(fleet, replica, other, database, shared)
         changed = []
         for key in shared:
-            if key in same:
+            if key in known_equal:
                 continue
             is_equal = await has_same_value(fleet, replica, other, database, key)
             if not is_equal:

@@ -42,10 +42,10 @@ async def small_equal_keys(
     Other keys may also be identical; use `has_same_value` to find out.
     """
 
-    async def ask_both(command: str, keys: Sequence[str]) -> tuple[list[Reply], list[Reply]]:
+    async def ask_both(command: str, batch: Sequence[str]) -> tuple[list[Reply], list[Reply]]:
         return await asyncio.gather(
-            ask_per_key(fleet, source.name, database, command, keys),
-            ask_per_key(fleet, target.name, database, command, keys),
+            ask_per_key(fleet, source.name, database, command, batch),
+            ask_per_key(fleet, target.name, database, command, batch),
         )
 
     source_sizes, target_sizes = await ask_both("MEMORY USAGE", keys)

@@ -168,11 +168,11 @@ def _check_sorted_set(key: Key) -> Check:
     start = 0
     while True:
         source, target = yield from _ask_both(b"ZRANGE", key.name, start, start + count - 1, b"WITHSCORES")
-        members = source[::2]
+        source_members = source[::2]
         target_members = target[::2]
-        if members != target_members or _scores(source) != _scores(target):
+        if source_members != target_members or _scores(source) != _scores(target):
             return VALUE_DIFFERS
-        is_last = len(members) < count
+        is_last = len(source_members) < count
         if is_last:
             return NO_DIFFERENCE
         start += count
@@ -197,7 +197,7 @@ def _check_set(key: Key) -> Check:
                 return VALUE_DIFFERS
         if cursor == b"0":
             break
-    source, target = yield from _ask_both(b"SCARD", key.name)
+    source, target = yield from _ask_both(b"SCARD", key.name)  # the size of the set on each side
     # Equal sizes are not enough: the scan must also have listed as many members as the target has. Otherwise,
     # a member that was added to the source after the scan could make up for one that only the target has.
     return VALUE_DIFFERS if source != target or listed < target else NO_DIFFERENCE
@@ -233,27 +233,29 @@ def _check_fields(key: Key, min_fields: int = 0) -> Check:
         fields = piece[::2]
         listed += len(fields)
         if fields:
-            difference = yield from _check_field_values(key, fields, values=piece[1::2])
+            difference = yield from _check_field_values(key, fields, source_values=piece[1::2])
             if difference:
                 return difference
         if cursor == b"0":
             return VALUE_DIFFERS if listed < min_fields else NO_DIFFERENCE
 
 
-def _check_field_values(key: Key, fields: list[bytes], values: list[bytes]) -> Check:
+def _check_field_values(key: Key, fields: list[bytes], source_values: list[bytes]) -> Check:
     """Compare some of the source's fields, with their TTLs, to those of the target."""
     target_values = yield from _ask_target(b"HMGET", key.name, *fields)
     if not any(key.field_ttls):
-        return VALUE_DIFFERS if values != target_values else NO_DIFFERENCE
-    ttls, target_ttls = yield from _read_field_ttls(key, fields)
-    for value, target_value, ttl, target_ttl in zip(values, target_values, ttls, target_ttls, strict=True):
+        return VALUE_DIFFERS if source_values != target_values else NO_DIFFERENCE
+    source_ttls, target_ttls = yield from _read_field_ttls(key, fields)
+    rows = zip(source_values, target_values, source_ttls, target_ttls, strict=True)  # one row per field
+    for source_value, target_value, source_ttl, target_ttl in rows:
         if target_value is None:
             target_ttl = MISSING
-        difference = ttl_difference(ttl, target_ttl, key.tolerance)
+        difference = ttl_difference(source_ttl, target_ttl, key.tolerance)
         if difference == TTL_DIFFERS:
             return TTL_DIFFERS
-        has_other_value = target_value is not None and target_value != value
-        if difference or has_other_value:
+        if difference:
+            return VALUE_DIFFERS  # only one side has the field
+        if target_value is not None and target_value != source_value:
             return VALUE_DIFFERS
     return NO_DIFFERENCE
 
@@ -276,8 +278,8 @@ def _check_stream(key: Key) -> Check:
     if not same_entries:
         return VALUE_DIFFERS
     source_info, target_info = yield from _ask_both(b"XINFO", b"STREAM", key.name)
-    source = _fields(source_info)
-    target = _fields(target_info)
+    source = _as_dict(source_info)
+    target = _as_dict(target_info)
     if source[b"last-generated-id"] != target[b"last-generated-id"]:
         return "the last ID differs"
     if not (source[b"groups"] or target[b"groups"]):
@@ -297,7 +299,7 @@ def _check_stream(key: Key) -> Check:
 def _group_positions(groups: list[Any]) -> dict[bytes, bytes]:
     positions = {}
     for group in groups:
-        fields = _fields(group)
+        fields = _as_dict(group)
         positions[fields[b"name"]] = fields[b"last-delivered-id"]
     return positions
 
@@ -328,7 +330,7 @@ def _same_entries(query: Callable[[bytes, int], Words], count: int) -> _Reads[bo
         start = b"(" + last_id  # the parenthesis excludes that ID
 
 
-def _fields(reply: list[Any]) -> dict[bytes, Any]:
+def _as_dict(reply: list[Any]) -> dict[bytes, Any]:
     """Return the fields of a reply in which names and values alternate."""
     return dict(zip(reply[::2], reply[1::2], strict=True))
 

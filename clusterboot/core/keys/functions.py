@@ -91,10 +91,14 @@ def library_refusals(
                 continue
             clashing = sorted(taken)
             other_library = taken[clashing[0]]
-            detail = f"{join_words(clashing)} in the library {name}, but {target.name} has "
-            detail += f"{it_or_them(clashing)} in the library {other_library}"
-            hint = f"if the code is the same, run 'FUNCTION DELETE {other_library}' on {target.name}, which "
-            hint += f"will get {name} instead"
+            detail = (
+                f"{join_words(clashing)} in the library {name}, "
+                f"but {target.name} has {it_or_them(clashing)} in the library {other_library}"
+            )
+            hint = (
+                f"if the code is the same, run 'FUNCTION DELETE {other_library}' on {target.name}, "
+                f"which will get {name} instead"
+            )
         message = f"{source.name} has {detail}, so functions would behave differently after the move."
         yield refusal("functions-differ", message, source.name, peer=target.name, hint=hint)
 
@@ -117,9 +121,9 @@ async def copy_functions(fleet: Asker, source: View, target: View) -> int:
     # Ignore "already exists", because another client may have loaded a library at the same moment. The loop
     # below checks that the code is the same.
     raise_errors(target.name, *replies, ignore="already exists")
-    present = await read_libraries(fleet, target)
+    after_load = await read_libraries(fleet, target)
     for name in missing:
-        if name not in present or present[name].script != incoming[name].script:
+        if name not in after_load or after_load[name].script != incoming[name].script:
             message = f"the function library {name} was loaded on {target.name}, but is missing there or "
             message += f"differs from the one on {source.name}."
             hint = f"load it manually with 'FUNCTION LOAD' on {target.name}"
@@ -139,8 +143,9 @@ async def function_copy_problems(fleet: Asker, pairs: Sequence[tuple[View, View]
     needed_commands = []
     target_names = {target.name for _source, target in pairs}
     for target_name in sorted(target_names):
-        # The sources must also agree with each other, because their libraries all go to the same target.
         sources = [source for source, target in pairs if target.name == target_name]
+        # Check each source against the target and against the sources before it. The sources must agree with
+        # each other, because their libraries all go to the same target.
         nodes = [members[target_name], *sources]
         for index, view in enumerate(nodes):
             incoming = libraries_of[view.name]

@@ -43,15 +43,16 @@ async def with_shard_keys(fleet: Asker, views: Views) -> Views:
     async def compare(view: View, primary: Peer, source: View | None) -> View:
         slots = list(primary.slots)
         async with semaphore:
+            if source is None:
+                try:
+                    return replace(view, shard_keys=sum(await visible_counts(fleet, view, slots)))
+                except NodeFailed:
+                    return replace(view, shard_keys=view.key_count)  # to be safe, count all keys as at risk
             try:
-                if source is not None:
-                    took_over = took_over_with_data(source, views)
-                    return await _with_lost_keys(fleet, view, source, slots, took_over)
-                return replace(view, shard_keys=sum(await visible_counts(fleet, view, slots)))
+                took_over = took_over_with_data(source, views)
+                return await _with_lost_keys(fleet, view, source, slots, took_over)
             except NodeFailed as failed:
-                if source is not None:
-                    return replace(view, compare_error=failed.problems[0].message)
-                return replace(view, shard_keys=view.key_count)  # to be safe, count all keys as at risk
+                return replace(view, compare_error=failed.problems[0].message)
 
     comparisons = []
     for view in views.values():
@@ -99,7 +100,7 @@ async def _with_lost_keys(fleet: Asker, view: View, source: View, slots: list[in
     extra = sum(max(0, source_count - count) for count, source_count in pairs)
     # Differences can be harmless, because clients keep deleting and adding keys while a replica is away.
     harmless = extra >= missing or kept_running(source, view)
-    if harmless:
+    if harmless:  # probably; a sample of the keys has to confirm it
         overlap = await _key_overlap(fleet, view, source, slots)
         if overlap is not None and overlap > _MIN_KEPT_SHARE:
             return view
@@ -146,8 +147,8 @@ async def with_copy_of(fleet: Asker, views: Views) -> Views:
         is_isolated = len(view.peers) == 1
         if not is_isolated:
             continue
-        originals = (other for other in primaries[:index] if other.me.slots & view.me.slots)
-        if original := next(originals, None):
+        overlapping = (other for other in primaries[:index] if other.me.slots & view.me.slots)
+        if original := next(overlapping, None):
             pairs.append((view, original))
     await asyncio.gather(*(compare(view, original) for view, original in pairs))
     return Views(compared)
@@ -175,6 +176,7 @@ async def _key_overlap(fleet: Asker, view: View, other: View, slots: list[int]) 
     occupied = await _some_occupied_slots(fleet, view, slots)
     emptiest_first = sorted(occupied, key=lambda slot: (occupied[slot], slot))
     sample = emptiest_first[:_SAMPLE_SLOTS]
+    # Each list has one (key count, listed keys) pair for each slot in the sample.
     on_view = await _sample_keys(fleet, view, sample)
     on_other = await _sample_keys(fleet, other, sample)
     sampled_count = 0
@@ -202,7 +204,7 @@ async def _some_occupied_slots(fleet: Asker, view: View, slots: list[int]) -> di
         counted = slots[start::stride]
         replies = await ask_or_raise(fleet, view.name, *count_commands(counted))
         counts = zip(counted, replies, strict=True)
-        occupied = {slot: keys for slot, keys in counts if isinstance(keys, int) and keys}
+        occupied = {slot: count for slot, count in counts if isinstance(count, int) and count}
         if occupied:
             return occupied
     return {}
