@@ -61,15 +61,15 @@ async def find_clones(fleet: Asker, topology: Topology, views: Views) -> tuple[P
     server counts as a clone if the cluster keeps switching between its address and the node's address.
     The search takes up to a second if there is any doubt, and longer only if a node keeps reconnecting.
     """
-    listed = (node.name for node in topology.nodes if node.name in views)
+    answering = (node.name for node in topology.nodes if node.name in views)
     # Leave out the nodes that list only themselves.
-    members = Views({name: views[name] for name in listed if len(views[name].peers) > 1})
+    members = Views({name: views[name] for name in answering if len(views[name].peers) > 1})
     if not members:
         return ()
     search = _Search(fleet, topology, members)
     try:
         await poll_while(search.suspects_clones, _SEARCH_SECONDS, _POLL_SECONDS)
-        await poll_while(search.suspects_hidden_clones, _LONG_SEARCH_SECONDS, _POLL_SECONDS)
+        await poll_while(search.suspects_clones_from_reconnects, _LONG_SEARCH_SECONDS, _POLL_SECONDS)
         return await search.problems()
     finally:
         search.stop()
@@ -105,14 +105,14 @@ class _Search:
     def _first_observers(self) -> list[str]:
         """Return the nodes to query, starting with those that list a node at an unexpected address."""
         views = self._views
-        # Equal lines share one object, so they can be compared by identity.
+        # Equal lines share one object, so they can be compared by `id()`, which is not the node ID.
         unexpected = {id(peer) for peer in views.lines if self._has_other_address(peer)}
         if not unexpected:
             return list(views)[:_OBSERVERS]
         witnesses = []
         for name, view in views.items():
-            listed = set(map(id, view.peers))  # object identities, not node IDs
-            if listed & unexpected:
+            own_lines = set(map(id, view.peers))
+            if own_lines & unexpected:
                 witnesses.append(name)
         return self._with_more_observers(witnesses)
 
@@ -142,7 +142,7 @@ class _Search:
         suspicions = await asyncio.gather(*(self._poll_observer(name) for name in self._observers))
         return any(suspicions)
 
-    async def suspects_hidden_clones(self) -> bool:
+    async def suspects_clones_from_reconnects(self) -> bool:
         """Return whether a node keeps reconnecting for no known reason; if so, ask more observers.
 
         If a node and its clone connect at the same instant, observers list only the address of the server
@@ -165,10 +165,9 @@ class _Search:
 
         This also records what the observer lists, and starts to query the suspect addresses.
         """
-        lines = self._first_lines.pop(observer, ())
-        is_first_poll = bool(lines)
+        lines = self._first_lines.pop(observer, ())  # empty after the first poll, and for added observers
         try:
-            if is_first_poll:
+            if lines:
                 links, info = await self._fleet.ask(observer, *_LINK_QUERIES)
             else:
                 links, info, nodes = await self._fleet.ask(observer, *_LINK_QUERIES, CLUSTER_NODES)
@@ -197,9 +196,9 @@ class _Search:
         if not listed:
             return False
         other_addresses = set(listed) - self._own_addresses[line.id]
-        unexpected = any(not self._is_ruled_out(at, line.id) for at in other_addresses)
+        has_suspect_address = any(not self._is_ruled_out(at, line.id) for at in other_addresses)
         if linked_ids is None:
-            return unexpected
+            return has_suspect_address
         if line.id not in linked_ids:
             return not self._is_ruled_out(listed[-1], line.id)
         # The observer has a stable link to this ID. But if the node has no link back to the observer, the
@@ -207,8 +206,8 @@ class _Search:
         observer_id = self._views[observer].id
         link_back = self._view_by_id[line.id].line_for(observer_id)
         if link_back is None or not link_back.healthy:
-            return unexpected
-        return unexpected and self._has_other_address(link_back)
+            return has_suspect_address
+        return has_suspect_address and self._has_other_address(link_back)
 
     def _is_ruled_out(self, at: Endpoint, id_: str) -> bool:
         """Whether the address is known to have no cluster node, or a node with a different ID."""

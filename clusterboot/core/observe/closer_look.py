@@ -59,14 +59,14 @@ async def examine_closely(
     clones = await find_clones(fleet, topology, views)
     if clones:
         return goal._replace(clones=clones)
-    if goal.unconfirmed:
-        await asyncio.sleep(RECHECK_SECONDS)
-        again = await look_at(fleet, views, until=until)
-        # A refusal stands unless the second look disproves it. So if a node is away, keep the first views.
-        if not again.away:
-            views = with_marks(again.views, recorded)
-        return find_goal(views, seen_before=goal.unconfirmed)
-    return goal
+    if not goal.unconfirmed:
+        return goal
+    await asyncio.sleep(RECHECK_SECONDS)
+    again = await look_at(fleet, views, until=until)
+    # A refusal stands unless the second look disproves it. So if a node is away, keep the first views.
+    if not again.away:
+        views = with_marks(again.views, recorded)
+    return find_goal(views, seen_before=goal.unconfirmed)
 
 
 async def _check_cluster_merge(
@@ -93,12 +93,13 @@ async def _check_cluster_merge(
         problems = tuple(merge_problems)
         if problems:
             return problems
-        unchecked = [problem for id_, problem in silent.items() if id_ in sync_sources]
+        obstacles = [problem for id_, problem in silent.items() if id_ in sync_sources]
     except NodeFailed as error:
-        unchecked = list(error.problems)
-    if not unchecked:
-        return ()
-    return (rescue.merge_unchecked_problem(unchecked[0]),)
+        obstacles = list(error.problems)
+    # No merge was found, but that proves nothing if a sync source was silent or a query failed.
+    if obstacles:
+        return (rescue.merge_unchecked_problem(obstacles[0]),)
+    return ()
 
 
 async def _look_at_unlisted(

@@ -60,8 +60,7 @@ async def reach_members(
         members = _known_members([*views, *reached])
         next_addresses: dict[str, Endpoint] = {}  # by member ID
         for id_, peer in members.items():
-            is_wanted = id_ not in answers and id_ not in skipped
-            if not is_wanted or not peer.port:
+            if id_ in answers or id_ in skipped or not peer.port:
                 continue
             addresses = _addresses_to_try(peer, seed_view, host)
             untried = [address for address in addresses if address not in asked]
@@ -85,17 +84,17 @@ async def reach_members(
         problems = new_problems | problems  # keep the problem of a member's first address
 
 
-def _addresses_to_try(member: Peer, seed_view: View, host: str) -> list[Endpoint]:
-    """Return the addresses at which a member may answer, in order. The seed was reached at `host`."""
+def _addresses_to_try(member: Peer, seed_view: View, seed_host: str) -> list[Endpoint]:
+    """Return the addresses at which a member may answer, in order. The seed was reached at `seed_host`."""
     hosts = []
     if is_loopback_address(member.ip) and not is_loopback_address(seed_view.ip):
-        hosts.append(host)
+        hosts.append(seed_host)
     hosts += [member.ip, member.hostname]
     knows_own_ip = seed_view.me.ip != ""  # a node learns its IP address only when another node contacts it
     behind_nat = knows_own_ip and seed_view.me.ip != seed_view.ip
     if behind_nat or member.ip == seed_view.ip:
-        hosts.append(host)
-    return [Endpoint(name, member.port) for name in hosts if name]
+        hosts.append(seed_host)
+    return [Endpoint(host, member.port) for host in hosts if host]
 
 
 def _known_members(views: Iterable[View]) -> dict[str, Peer]:

@@ -108,20 +108,11 @@ async def find_reasons(
     answering = findings.usable_views
     bus = BusView(topology, answering, met)
     unsynced = [name for name, _ in findings.unsynced_replicas()]
-    healths = findings.verdict.nodes.items()
-    unhealthy = {name for name, health in healths if health.unseen or health.stale or health.handshakes}
-    suspects = []
-    if any(name in answering for name in unhealthy):
-        # Check the healthy nodes too, but last, because servers tell each other which nodes were forgotten.
-        suspects = [name for name in answering if name in unhealthy]
-        suspects += [name for name in answering if name not in unhealthy]
+    suspects = _nodes_to_check_for_forget(findings, answering)
     investigation = _Investigation(fleet, bus, evidence, seconds=max(0.1, end - now()))
     for name, view in answering.items():
         seen_earlier = set(handshakes.get(name, ()))
         evidence.handshakes[name] = seen_earlier.union(handshake_addresses(view.peers))
-    limit = investigation.seconds
-    if unsynced:
-        limit += _REPLICA_SECONDS
     failing = _nodes_of_failing_links(bus, findings)
     if failing:
         # The other nodes probably have the same kind of certificate, and the hint should cover them too.
@@ -131,10 +122,22 @@ async def find_reasons(
         # Read the certificates before the other queries start. A node may count these connections as
         # rejected, and `_watch_primary` would mistake them for a replica's rejected connections.
         await _add_certificates(fleet, bus, sample, topology.tls, evidence)
+    extra_seconds = _REPLICA_SECONDS if unsynced else 0.0
     with suppress(TimeoutError):
-        async with asyncio.timeout(limit):
+        async with asyncio.timeout(investigation.seconds + extra_seconds):
             await asyncio.gather(*investigation.queries(unsynced, suspects))
     return diagnose(bus, findings, evidence)
+
+
+def _nodes_to_check_for_forget(findings: Findings, answering: Views) -> list[str]:
+    """Return the nodes that may have run CLUSTER FORGET, or none if all `answering` nodes are healthy."""
+    healths = findings.verdict.nodes.items()
+    unhealthy = {name for name, health in healths if health.unseen or health.stale or health.handshakes}
+    suspects = [name for name in answering if name in unhealthy]
+    if not suspects:
+        return []
+    # Check the healthy nodes too, but last, because servers tell each other which nodes were forgotten.
+    return suspects + [name for name in answering if name not in unhealthy]
 
 
 def _nodes_of_failing_links(bus: BusView, findings: Findings) -> list[str]:
@@ -172,12 +175,13 @@ async def _explain_silence(
     if view.in_sync:
         return problem
     primary = views.name_by_id.get(view.me.primary_id or "")
-    if primary:
-        with suppress(NodeFailed, TimeoutError):
-            stats = await asyncio.wait_for(replica_buffer(fleet, primary), seconds)
-            extra = extra_syncs(stats, views, since=evidence.first_syncs.get(primary))
-            if extra > 0 and not stats.may_overflow:
-                return failed_syncs_problem(view.name, primary, evidence.rerun, lasts=extra > 1)
+    if not primary:
+        return problem
+    with suppress(NodeFailed, TimeoutError):
+        stats = await asyncio.wait_for(replica_buffer(fleet, primary), seconds)
+        extra = extra_syncs(stats, views, since=evidence.first_syncs.get(primary))
+        if extra > 0 and not stats.may_overflow:
+            return failed_syncs_problem(view.name, primary, evidence.rerun, lasts=extra > 1)
     return problem
 
 
@@ -311,21 +315,19 @@ class _Investigation:
                 self.evidence.tls[name] = has_setting and tls[1] == "yes"
             lines = parse_nodes(as_text(nodes))
             self.evidence.handshakes[name] |= handshake_addresses(lines)
-            if isinstance(links, list):  # otherwise, the node has rejected CLUSTER LINKS
+
+            if isinstance(links, list):
                 lines = with_unlinked(lines, links)
-            elif self._views[name].just_restarted:
+            elif self._views[name].just_restarted:  # and it has rejected CLUSTER LINKS, so guess instead
                 lines = with_silent(lines, as_text(nodes), parse_fields(info))
             linked = {line.id for line in lines if line.healthy and line.id in self._name_by_id}
             self.evidence.healed.update((name, self._name_by_id[id_]) for id_ in linked)
-            if not isinstance(links, list):
-                return
-            others = [line for line in lines if not line.myself]
-            endpoints = {line.id: self._bus.dialed_address(name, line) for line in others}
-            established = dict.fromkeys(endpoints.values(), False)
-            for id_, is_up in link_states(links):
-                if id_ in endpoints:
-                    established[endpoints[id_]] = is_up
-            self.evidence.links[name] = established
+
+            # The state of each dialed address cannot be guessed, so record it only from CLUSTER LINKS.
+            if isinstance(links, list):
+                others = [line for line in lines if not line.myself]
+                endpoints = {line.id: self._bus.dialed_address(name, line) for line in others}
+                self.evidence.links[name] = _established_by_address(endpoints, links)
 
     async def _watch_replica(self, name: str, primary: str | None) -> None:
         """Poll a replica and its primary briefly, because a sync may be about to start.
@@ -380,7 +382,7 @@ class _Investigation:
             if _rejected_connections(later) > _rejected_connections(before):
                 self.evidence.rejecting.add(name)
             if _rejected_commands(later) > _rejected_commands(before):
-                may_run_config = isinstance(delay, list)
+                may_run_config = isinstance(delay, list)  # the CONFIG GET above was accepted
                 self.evidence.denied[name] = _new_login_error(before, later, may_run_config=may_run_config)
 
     async def _read_fields(self, name: str, *queries: Command) -> dict[str, str]:
@@ -403,8 +405,8 @@ class _Investigation:
             # A replica's next attempt shows whether it gets as far as asking for a sync.
             awaits_attempt = first.attempts > 1 and last.attempts == first.attempts
             has_disconnected_clients = bool(last.disconnections)
-            is_undecided = (has_disconnected_clients or awaits_attempt) and not has_overflowed(first, last)
-            if not is_undecided or now() >= until:
+            is_worth_watching = has_disconnected_clients or awaits_attempt
+            if not is_worth_watching or has_overflowed(first, last) or now() >= until:
                 return
             await asyncio.sleep(0.1)
 
@@ -448,6 +450,17 @@ def _sample(values: Iterable[T]) -> list[T]:
     """Return the first few distinct values, in order."""
     distinct = list(dict.fromkeys(values))
     return distinct[:MAX_SAMPLE]
+
+
+def _established_by_address(
+    endpoints: Mapping[str, Endpoint], links: Iterable[object]
+) -> dict[Endpoint, bool]:
+    """Return whether a CLUSTER LINKS reply shows an established link to each of `endpoints` (by peer ID)."""
+    established = dict.fromkeys(endpoints.values(), False)
+    for id_, is_up in link_states(links):
+        if id_ in endpoints:
+            established[endpoints[id_]] = is_up
+    return established
 
 
 def _has_only_old_rejections(before: Mapping[str, str], later: Mapping[str, str]) -> bool:

@@ -101,34 +101,32 @@ async def look_at(
     """
     names = tuple(names)
     start = now()
-    end = end_of_waiting(wait, inf if until is None else until)
+    wait_end = end_of_waiting(wait, inf if until is None else until)
     away: dict[str, Problem] = {}
     while True:
         # Poll the nodes that answered earlier as well, because the wait may have lasted minutes.
-        usable = [name for name in names if name not in away]
-        look = await _look_once(fleet, usable, until)
+        not_away = [name for name in names if name not in away]
+        look = await _look_once(fleet, not_away, until)
         away |= look.away
         if not away or not _all_temporary(away):
             break
         if while_waiting:
             await while_waiting(look.views)
-        if now() >= end:
+        if now() >= wait_end:
             break
         urgent = rescue.urgent_problems(look.views, ids={})  # the IDs of the `away` nodes are unknown here
         if any(problem.lasting is Lasting.RISKS_KEYS for problem in urgent):
             break
-        away = await _wait_for_any(fleet, away, report, end)
-    if wait and now() >= end:
+        away = await _wait_for_any(fleet, away, report, wait_end)
+    away = {name: away[name] for name in names if name in away}  # in the order of `names`
+    if not wait:
+        return look._replace(away=away)
+    persistent = {name: problem for name, problem in away.items() if problem.cause not in Cause.MAY_CLEAR}
+    temporary = {name: problem for name, problem in away.items() if problem.cause in Cause.MAY_CLEAR}
+    if now() >= wait_end:
         remark = f"clusterboot waited {duration(now() - start)} for it"
-        for name, problem in away.items():
-            if problem.cause in Cause.MAY_CLEAR:
-                away[name] = problem.with_remarks(remark)
-    order = [name for name in names if name in away]
-    if wait:
-        persistent = [name for name in order if away[name].cause not in Cause.MAY_CLEAR]
-        temporary = [name for name in order if away[name].cause in Cause.MAY_CLEAR]
-        order = persistent + temporary
-    return look._replace(away={name: away[name] for name in order})
+        temporary = {name: problem.with_remarks(remark) for name, problem in temporary.items()}
+    return look._replace(away=persistent | temporary)  # the persistent problems come first
 
 
 async def _wait_for_any(
@@ -138,31 +136,31 @@ async def _wait_for_any(
 
     Returns the problems of the nodes that are still away.
     """
-    missing = dict(away)
-    pause = max(_MIN_RETRY_SECONDS, len(missing) / _MAX_ASKS_PER_SECOND)
+    still_away = dict(away)
+    pause = max(_MIN_RETRY_SECONDS, len(still_away) / _MAX_ASKS_PER_SECOND)
 
     async def retry_node(name: str) -> None:
-        while name in missing:
+        while name in still_away:
             await asyncio.sleep(pause)
             look = await look_at(fleet, [name])
             if not look.away:
-                del missing[name]
+                del still_away[name]
                 return
-            missing.update(look.away)
+            still_away.update(look.away)
             if not _all_temporary(look.away):
                 raise NodeFailed(*look.away.values())  # this ends the task group below, and so the wait
 
     try:
         async with asyncio.timeout_at(end), asyncio.TaskGroup() as group:
             retries = [group.create_task(retry_node(name)) for name in away]
-            while len(missing) == len(away):  # until a retry takes its node out of `missing`
-                report(waiting_note(missing))
+            while len(still_away) == len(away):  # until a retry takes its node out of `still_away`
+                report(waiting_note(still_away))
                 await asyncio.wait(retries, timeout=_PROGRESS_SECONDS)
             for task in retries:
                 task.cancel()
     except* (NodeFailed, TimeoutError):
-        pass  # `missing` already has the problem of each node that is still away
-    return missing
+        pass  # `still_away` already has each node's latest problem
+    return still_away
 
 
 def _all_temporary(away: Mapping[str, Problem]) -> bool:

@@ -42,19 +42,17 @@ async def find_members(
     and never raises.
     """
     barred = frozenset(name for name, view in views.items() if is_barred(view))
-    topology = topology._replace(barred=barred)
-    if not topology.retire:
-        return Members(listed=topology, topology=topology), views
-    nodes = [node for node in retiring_nodes(topology, views) if node.name not in away]
+    listed = topology._replace(barred=barred)
+    if not listed.retire:
+        return Members(listed=listed, topology=listed), views
+    nodes = [node for node in retiring_nodes(listed, views) if node.name not in away]
     for node in nodes:
         fleet.add(node)
     look = await look_at(fleet, [node.name for node in nodes], until=until)
     away_ips = {node.name: fleet.ip(node.name) for node in nodes if node.name in look.away}
-    leaving = find_leaving(
-        topology, views, retiring=look.views, addresses=away_ips, away=look.away, gone=gone
-    )
-    extended = leaving.extend(topology)
+    leaving = find_leaving(listed, views, retiring=look.views, addresses=away_ips, away=look.away, gone=gone)
+    extended = leaving.extend(listed)
     all_away = frozenset(away).union(look.away)
-    members = Members(listed=topology, topology=extended, leaving=leaving, away=all_away)
+    members = Members(listed=listed, topology=extended, leaving=leaving, away=all_away)
     retiring_views = look.views.only(extended.leaving)
     return members, views.with_views(retiring_views)

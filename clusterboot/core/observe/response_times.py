@@ -34,9 +34,10 @@ _RECENT_SECONDS = 3
 async def time_nodes(fleet: Asker, topology: Topology, look: Look, until: float) -> dict[str, Timing]:
     """Return the timing of each node in `look` that still answers by `until` (loop time)."""
     zones = {node.name: node.zone for node in topology.nodes if node.name in look.views}
+    names = list(zones)  # in topology order
     # In a large cluster, ignore how long the look took. Its queries spent most of that time waiting in
     # clusterboot's own queue.
-    look_seconds = look.seconds if len(zones) <= SMALL_CLUSTER else {}
+    look_seconds = look.seconds if len(names) <= SMALL_CLUSTER else {}
     timings: dict[str, Timing] = {}
 
     async def take_first_sample(name: str) -> None:
@@ -51,29 +52,29 @@ async def time_nodes(fleet: Asker, topology: Topology, look: Look, until: float)
                 replies=(seconds,), look=look_total, slow_command=slow_command, zone=zones[name]
             )
 
-    async def take_more_samples(name: str, limit: float) -> None:
+    async def take_more_samples(name: str, late_seconds: float) -> None:
         last_late = now()
         with suppress(NodeFailed):
             while now() - last_late < _SUSPECT_SECONDS:
-                if timings[name].is_often_late(limit):
+                if timings[name].is_often_late(late_seconds):
                     return
                 await asyncio.sleep(_POLL_SECONDS)
                 _reply, seconds = await _time_command(fleet, name, _SAMPLE_COMMAND)
                 timing = timings[name]
                 timings[name] = timing._replace(replies=(*timing.replies, seconds))
-                if seconds >= limit:
+                if seconds >= late_seconds:
                     last_late = now()
 
     end = max(until, now() + _MIN_SECONDS)
     with suppress(TimeoutError):
         async with asyncio.timeout_at(end):
             async with asyncio.TaskGroup() as group:
-                for name in zones:
+                for name in names:
                     sampling = group.create_task(take_first_sample(name))
                     await asyncio.wait([sampling], timeout=_STAGGER_SECONDS)
             limits = nodes_to_resample(timings)
             await asyncio.gather(*(take_more_samples(name, limit) for name, limit in limits.items()))
-    return {name: timings[name] for name in zones if name in timings}  # in topology order
+    return {name: timings[name] for name in names if name in timings}
 
 
 async def _time_command(fleet: Asker, name: str, command: Command) -> tuple[Reply, float]:

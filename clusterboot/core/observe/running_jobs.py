@@ -76,14 +76,15 @@ async def running_jobs(fleet: Asker, views: Views) -> list[Job]:
 
 
 async def _list_jobs(fleet: Asker, view: View) -> list[Job]:
-    command = LIST_JOBS if view.kind == "valkey" else LIST_TASKS
+    if view.kind == "valkey":
+        command, parse = LIST_JOBS, parse_jobs
+    else:
+        command, parse = LIST_TASKS, parse_tasks
     [reply] = await fleet.ask(view.name, command)
     if isinstance(reply, Rejected) and view.in_atomic_move:
         command_line = " ".join(command)
         raise Refused(slots_moving_refusal(view.name, f"'{command_line}' shows the details."))
-    if view.kind == "valkey":
-        return parse_jobs(view.name, reply)
-    return parse_tasks(view.name, reply)
+    return parse(view.name, reply)
 
 
 def parse_jobs(node: str, reply: Reply) -> list[Job]:
@@ -195,18 +196,20 @@ def _describe_jobs(jobs: Iterable[Job], views: Views) -> Iterator[tuple[str, str
             on_sources.append(job)
         else:
             on_targets.append(job)
+    # A job has an entry from each node that lists it. The target's entry, if any, describes the job.
     entries_by_id = group_pairs((job.id, job) for job in on_targets + on_sources)
     for job_id, entries in entries_by_id.items():
         job = entries[0]
         source = views.name_by_id.get(job.source, job.source)
         target = views.name_by_id.get(job.target, job.target)
-        kind = "task" if views[job.node].kind == "redis" else "job"
+        is_redis = views[job.node].kind == "redis"
+        kind = "task" if is_redis else "job"
         reason = ""
         if job.message and not job.ended:
             reason = f": {job.message}"
         detail = f"slots {format_ranges(job.slots)} from {source} in {kind} {job_id} ({job.state}{reason})"
         cancel_hint = ""
-        if kind == "task":
+        if is_redis:
             nodes = join_words([entry.node for entry in entries])
             cancel_hint = f"run 'CLUSTER MIGRATION CANCEL ID {job_id}' on {nodes}"
         yield target, detail, cancel_hint

@@ -92,12 +92,12 @@ def rejection_notes(replies: Mapping[str, Iterable[Reply]]) -> Iterator[Problem]
     rejecting_nodes = []
     errors: list[Rejected] = []
     for name, node_replies in replies.items():
-        rejected = [reply for reply in node_replies if isinstance(reply, Rejected)]
-        if rejected:
+        node_errors = [reply for reply in node_replies if isinstance(reply, Rejected)]
+        if node_errors:
             rejecting_nodes.append(name)
-            errors += rejected
+            errors += node_errors
     rejected_commands = {error.command for error in errors}
-    commands = [command for command in _SUBJECTS if command in rejected_commands]
+    commands = [command for command in _SUBJECTS if command in rejected_commands]  # in a fixed order
     if not commands:
         return
     if len(rejecting_nodes) <= 2:

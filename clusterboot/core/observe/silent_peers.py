@@ -54,7 +54,7 @@ async def disconnect_silent_peers(fleet: Asker, views: Views, silent: int, until
         lost = overdue - views.name_by_id.keys()
         undecided -= lost | heard
         confirmed_count = len(lost & linked)
-        are_all_confirmed = confirmed_count >= silent
+        are_all_confirmed = confirmed_count >= silent  # as many owe a pong as did not answer clusterboot
         return bool(undecided) and not are_all_confirmed
 
     def with_lost_peers(view: View) -> View:

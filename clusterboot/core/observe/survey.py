@@ -102,23 +102,25 @@ async def survey(fleet: Asker, name: str, gate: AbstractAsyncContextManager[obje
         queries.append(_MIN_REPLICAS)
     sends_ping = view.cannot_save
     if sends_ping:
-        queries.append(ask.PING)
+        queries.append(ask.PING)  # must be the last query
     async with gate:
         nodes, *other_replies = await fleet.ask(name, *queries)
-    misconf = ""
-    if sends_ping:
-        ping_reply = other_replies[-1]
-        misconf = misconf_reply(ping_reply)
+    misconf = misconf_reply(other_replies[-1]) if sends_ping else ""
     view = replace(view, config=_kept_config(other_replies), misconf=misconf)
     view = with_peers(fleet, view, cluster, nodes)
     view = await with_verified_links(fleet, view, nodes)
-    sees_failed_primary = False
-    if view.me.slots:
-        sees_failed_primary = any("fail" in peer.flags and "master" in peer.flags for peer in view.peers)
-    if started_without_aof(view) or was_promoted(view) or sees_failed_primary:
+    if _needs_history(view):
         view = await _with_history(fleet, view)
     last_heard = parsing.last_pong_times(as_text(nodes), view)
     return replace(view, last_heard=last_heard) if last_heard else view
+
+
+def _needs_history(view: View) -> bool:
+    if started_without_aof(view) or was_promoted(view):
+        return True
+    if not view.me.slots:
+        return False
+    return any("fail" in peer.flags and "master" in peer.flags for peer in view.peers)
 
 
 async def _with_history(fleet: Asker, view: View) -> View:
@@ -157,9 +159,9 @@ async def _cluster_info_problem(fleet: Asker, name: str, info: Reply, refused: R
     For a standalone server with keys, the problem also explains how to keep the keys.
     """
     problem = explain_reply(refused, name)
-    fields, databases = parsing.parse_info(info)
     if problem.cause is not Cause.CLUSTER_DISABLED:
         return problem
+    fields, databases = parsing.parse_info(info)
     view = View(name, ip="", peers=(), info=fields)
     if view.hides_info:
         return problem.as_server_step()
@@ -169,9 +171,7 @@ async def _cluster_info_problem(fleet: Asker, name: str, info: Reply, refused: R
         view = replace(view, config=parse_config(reply))
         if is_fenced(view):
             return fenced_problem([name])._replace(exit=problem.exit)
-    settings = ["'cluster-enabled yes'"]
-    if needs_unprotected_bus(view):
-        settings.append(f"'{BUS_PROTECTED_MODE} no'")
+
     other_databases = {number: keys for number, keys in sorted(databases.items()) if number != 0}
     message = problem.message
     if databases:
@@ -180,6 +180,10 @@ async def _cluster_info_problem(fleet: Asker, name: str, info: Reply, refused: R
         if other_databases:
             outside_clause = f", {sum(other_databases.values())} of them outside database 0"
         message += f" It has {count_of(key_count, 'key')}{outside_clause}."
+
+    settings = ["'cluster-enabled yes'"]
+    if needs_unprotected_bus(view):
+        settings.append(f"'{BUS_PROTECTED_MODE} no'")
     first_step = ""
     # With keys outside database 0, a server starts in cluster mode only if it supports several databases in
     # that mode. Valkey 9 introduced that support.

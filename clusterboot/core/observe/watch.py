@@ -89,12 +89,12 @@ class Watch:
         # If a node did not answer, use the current time as the time of its answer.
         answer_times = [self._answered_at.get(name, now()) for name in self.views]
         self.answer_seconds = median(answer_times) - self.started_at
-        is_sampled = not self.is_small
-        if is_sampled and may_be_ready and self._all_may_be_complete:
+        needs_final_round = not self.is_small and may_be_ready and self._all_may_be_complete
+        if needs_final_round:
             look = await self._read_in_full(self.views)
-            is_sampled = False
         verdict = self._judge.verdict(self.views, look.away)
-        if is_sampled:
+        has_read_all = self.is_small or needs_final_round
+        if not has_read_all:
             # A sampled look mixes views from different moments, so it cannot prove that the cluster is Ready.
             verdict = verdict._replace(ready=False)
         self.verdict = verdict
@@ -121,7 +121,7 @@ class Watch:
         that may be complete by now. Among those, the most recently read nodes are chosen.
         """
         incomplete = (name for name in views if name not in self._complete)
-        names = sorted(incomplete, key=lambda name: self._last_read_round[name])
+        names = sorted(incomplete, key=lambda name: self._last_read_round[name])  # longest unread first
         if len(names) <= self._sample_size:
             return names
         half = self._sample_size // 2
