@@ -114,12 +114,14 @@ def _outdated_pairs(newcomer: str, verdict: Verdict, differing: Container[str]) 
     """
     pairs = {}
     newcomer_matches_plan = newcomer not in differing
+    # The newcomer sends a MEET to each peer that is out of date about the newcomer.
     for peer, health in verdict.nodes.items():
         if peer == newcomer:
             continue
         peer_has_old_state = newcomer_matches_plan and newcomer in health.stale
         if newcomer in health.unseen or peer_has_old_state:
             pairs[peer] = (newcomer, peer)
+    # Any other peer sends the MEET itself, if the newcomer is out of date about that peer.
     own_health = verdict.nodes.get(newcomer, NodeHealth())
     stale_peers = [peer for peer in own_health.stale if peer not in differing]
     for peer in (*own_health.unseen, *stale_peers):
@@ -131,7 +133,7 @@ def _outdated_pairs(newcomer: str, verdict: Verdict, differing: Container[str]) 
 def new_address_meets(nodes: Mapping[str, Node], views: Views) -> tuple[Meet, ...]:
     """Return a MEET for every pair with no link in either direction, if one side lists an old address."""
     addresses = {name: meet_address(nodes[name], view) for name, view in views.items()}
-    broken_links: dict[Pair, Peer] = {}
+    broken_links: dict[Pair, Peer] = {}  # for each pair, the first node's line about the second
     for name, view in views.items():
         for peer in view.peers:
             # Check `healthy`, not just the link state. If an address drops all packets, the link to it is

@@ -173,12 +173,12 @@ def add_outcome(run: Run, error: ClusterbootError) -> None:
 
 def _describe_wait(run: Run) -> str:
     """Return what the run was waiting for when it was stopped. Uses the last look and queries no node."""
-    verdict = run.verdict
-    goal = run.goal
     if isinstance(run.last_event, Note):
         return run.last_event.text
     if isinstance(run.last_event, Looked) and run.last_event.away:
         return f"waiting for {join_few(run.last_event.away)} to answer"
+    verdict = run.verdict
+    goal = run.goal
     if verdict is None or goal is None:
         return f"waiting for the first reply from {count_of(len(run.names), 'node')}"
     unseen_counts: Counter[str] = Counter()  # for each node, how many others do not see it
@@ -205,6 +205,7 @@ async def _deadline_error(run: Run) -> OutOfTime:
         away = await find_away(run.fleet, run.names)
         away_problems = [problem._replace(exit=Exit.NOT_READY) for problem in away]
         if away and run.rebalance.all_moved:
+            # Omit `unfinished`: only the agreement on the new owners is left, and `away` explains that.
             return OutOfTime(headline_problem(run), *away_problems)
         return OutOfTime(headline_problem(run), unfinished, *away_problems)
     await _refresh_verdict(run)
@@ -246,11 +247,12 @@ async def set_marks(fleet: Asker, recorded: Mapping[str, Settings]) -> list[str]
     async def set_mark(name: str, view: View) -> None:
         """Set the node's mark, and add the node to `settled` unless its record must be kept."""
         change = borrowed.mark_from_record(view, recorded[name])
-        if change is None:  # the node may or may not still be lowered, so keep its record
+        # None means that it is unknown whether the node is still lowered. Empty means that it no longer is.
+        if change is None:
             return
         with suppress(NodeFailed):  # the next run tries again
             await configurator.read(name)  # detects whether the server accepts several settings per command
-            if change:  # an empty `change` means that the node is no longer lowered
+            if change:
                 _, rejection = await configurator.write(name, change)
                 if rejection is not None:
                     return

@@ -37,7 +37,8 @@ _OVERTIME_SECONDS = 0.4
 async def first_goal(run: Run) -> Goal:
     """Look at all nodes once they answer, and return what is missing. Raises problems that block the run."""
     run.report(Phase("look", count_of(len(run.names), "node")))
-    with run.deadline.extended(2 * _OVERTIME_SECONDS):  # extra time to name the nodes that did not answer
+    # Extend the deadline by twice the overtime, so that the look in `_examine_all` runs out of time first.
+    with run.deadline.extended(2 * _OVERTIME_SECONDS):
         takeover_goal = await run.rebalance.take_over_goal()
         if takeover_goal is not None:
             return takeover_goal
@@ -137,6 +138,7 @@ async def _rejoin(run: Run, views: Views) -> None:
         return
     if preflight.node_refusals(present, views, views.outside_lines):
         return
+    # This early check only avoids the queries below. The MEETs to send need the resolved addresses.
     if not new_address_meets(nodes, views):
         return
     clones = await find_clones(run.fleet, present, views)
@@ -165,6 +167,6 @@ async def _resolve_hosts(run: Run, topology: Topology, views: Views) -> Topology
         view = views[node.name]
         announced_host, _, _ = meet_address(node, view)
         hosts[node.name] = (announced_host, view.ip)
-    if all(is_ip_address(host) for host, _ in hosts.values()):
+    if all(is_ip_address(announced_host) for announced_host, _ in hosts.values()):
         return topology
     return await resolve_announced(topology, hosts, run.deadline.end)

@@ -154,9 +154,14 @@ def _has_role_changed(was_replica_by_node: Mapping[str, bool], watch: Watch) -> 
         if health is None or name not in health.stale:
             continue  # the verdict omits this node, or the node still matches the plan
         if views[name].me.is_replica != was_replica:
-            claim_count = sum(len(view.me.slots) for view in views.values())
-            return claim_count == len(verdict.covered)  # no slot is claimed twice
+            return _is_failover_finished(watch)
     return False
+
+
+def _is_failover_finished(watch: Watch) -> bool:
+    """Whether no slot is claimed by two nodes."""
+    claim_count = sum(len(view.me.slots) for view in watch.views.values())
+    return claim_count == len(watch.verdict.covered)
 
 
 class LookHook(Protocol):
@@ -190,9 +195,9 @@ class ReplicaAttacher:
             self.pending |= new_steps
         due = [step for step in self.pending if self._knows_primary(step, watch)]
         due.sort(key=lambda step: step.node)
-        refused = await actor.send(due, watch.views)
+        rejected_for_now = await actor.send(due, watch.views)
         answered = {step for step in due if step.node not in actor.unreachable}
-        attached = answered - refused
+        attached = answered - rejected_for_now
         if attached:
             self.pending -= attached
             watch.reset_completed()
@@ -211,6 +216,8 @@ class ReplicaAttacher:
         nodes the replica knows. If the guess is wrong, the server rejects REPLICATE with 'Unknown node'.
         Sending REPLICATE early is worth that risk: links that open afterward carry the new role immediately,
         while existing links carry the role only with the next ping.
+
+        A guess of True is recorded as an attempt, so the caller must then send the step.
         """
         view = watch.views[step.node]
         if watch.is_small:
@@ -218,13 +225,13 @@ class ReplicaAttacher:
             return peer is not None and not peer.handshake
         node_count = len(self._ids)
         unknown_now = node_count - view.known_nodes
-        unknown_before = self._unknown_count_by_replica.get(step.node, node_count)
-        newly_known = unknown_before - unknown_now
-        is_worth_retrying = newly_known >= unknown_before / 4
-        if unknown_now > 0 and not is_worth_retrying:
-            return False
-        self._unknown_count_by_replica[step.node] = unknown_now
-        return True
+        unknown_at_last_attempt = self._unknown_count_by_replica.get(step.node, node_count)
+        newly_known = unknown_at_last_attempt - unknown_now
+        knows_all = unknown_now <= 0
+        is_worth_trying = knows_all or newly_known >= unknown_at_last_attempt / 4
+        if is_worth_trying:
+            self._unknown_count_by_replica[step.node] = unknown_now
+        return is_worth_trying
 
 
 class ExtraMeets:
@@ -239,7 +246,7 @@ class ExtraMeets:
         run.meets.joining |= joining_nodes(watch.views)
         self._joining = run.meets.joining
         self._any_old_address = bool(new_address_meets(self._nodes, watch.views))
-        self._is_one_group = False
+        self._is_one_group = False  # stays True once the planned MEETs have connected all nodes
         if self._joining:
             # Read more nodes in full per round, to find the nodes that do not know a newcomer. This is
             # affordable because only the newcomers' links are forming.
@@ -247,12 +254,12 @@ class ExtraMeets:
 
     async def after_look(self, watch: Watch) -> bool:
         """Send the extra MEETs that are due. Returns False, because their handshakes take time."""
-        meets = [*self._newcomer_meets(watch), *self._new_address_meets(watch)]
+        meets = [*self._due_for_newcomers(watch), *self._due_for_new_addresses(watch)]
         self._sent_meets.record_extra(meets)
         await self._actor.send(meets, watch.views, extra=True)
         return False
 
-    def _new_address_meets(self, watch: Watch) -> list[Meet]:
+    def _due_for_new_addresses(self, watch: Watch) -> list[Meet]:
         # In a large cluster, stop checking once no pair needs a MEET for an old address, because a check in
         # every round is too expensive. The next plan finds any links that are lost later.
         if not watch.is_small and not self._any_old_address:
@@ -264,15 +271,15 @@ class ExtraMeets:
         backoff = BACKOFF_SECONDS if watch.is_small else _LARGE_BACKOFF_SECONDS
         return self._sent_meets.due_extra(meets, backoff)
 
-    def _newcomer_meets(self, watch: Watch) -> Iterator[Meet]:
+    def _due_for_newcomers(self, watch: Watch) -> Iterator[Meet]:
         if not self._joining:
             return
         views = watch.views
         verdict = watch.verdict
         if not self._is_one_group:
             self._is_one_group = len(connected_groups(views)) == 1
-            # Delay the extra MEETs from the peers to the newcomers. The planned MEETs are still forming
-            # links, and extra MEETs would abort those handshakes.
+            # Delay the extra MEETs from the peers to the newcomers, even if the groups have only just merged.
+            # The planned MEETs are still forming links, and extra MEETs would abort those handshakes.
             pairs = []
             for name in self._joining:
                 pairs += [(peer, name) for peer in views if peer != name]

@@ -14,23 +14,26 @@ from clusterboot.wire.ask import now
 
 async def warn_about_setups(run: Run, goal: Goal) -> None:
     """Compare the nodes' users and settings before any change. Each node is judged in its planned role."""
-    owners = {view.name for view in goal.views.primaries if view.me.slots}
-    primary_of = primary_by_replica(goal.views)
-    if not run.mesh_only:
-        for name, place in goal.target.places.items():
-            is_planned_primary = not place.primary  # only a replica has a primary
-            may_get_slots = run.rebalance.has_stages and is_planned_primary
-            if place.slots or may_get_slots:
-                owners.add(name)
-        promoted = {step.node for step in goal.full_plan.steps if isinstance(step, Failover)}
-        detached = {step.node for step in goal.full_plan.steps if isinstance(step, Detach)}
-        owners |= promoted | detached
-        primary_of = {
-            name: primary for name, primary in goal.target.primary_of.items() if name not in detached
-        }
-    layout = Layout(owners, primary_of, leaving=run.topology.leaving)
+    layout = _planned_layout(run, goal)
     warnings = await setup_warnings(run.fleet, run.topology, goal.views, layout, _time_limit(run))
     run.warn(warnings)
+
+
+def _planned_layout(run: Run, goal: Goal) -> Layout:
+    """Return the nodes that own slots now or may come to own some, and each planned replica's primary."""
+    owners = {view.name for view in goal.views.primaries if view.me.slots}
+    if run.mesh_only:  # such a run changes no roles
+        return Layout(owners, primary_by_replica(goal.views), leaving=run.topology.leaving)
+    for name, place in goal.target.places.items():
+        is_planned_primary = not place.primary  # only a replica has a primary
+        may_get_slots = run.rebalance.has_stages and is_planned_primary
+        if place.slots or may_get_slots:
+            owners.add(name)
+    promoted = {step.node for step in goal.full_plan.steps if isinstance(step, Failover)}
+    detached = {step.node for step in goal.full_plan.steps if isinstance(step, Detach)}
+    owners |= promoted | detached
+    primary_of = {name: primary for name, primary in goal.target.primary_of.items() if name not in detached}
+    return Layout(owners, primary_of, leaving=run.topology.leaving)
 
 
 async def warn_about_access(run: Run, goal: Goal) -> None:

@@ -45,27 +45,27 @@ async def form(run: Run, goal: Goal) -> Goal:
     listing = ReplicaListing(run, goal)
     run_hooks = (new_primaries, listing)
     await new_primaries.lower_timers()
-    resending = False
-    all_meets_due = True
+    has_replanned = False
+    stuck = False  # whether the previous plan stalled
     standstill = Standstill(run, handshake)
     while True:
         goal = await _check_owners(run, goal)
-        views = goal.views
+        planned_views = goal.views
         if skip_reason is not None:
             await _pin_new_replicas(run, goal)
         local_steps = [step for step in goal.plan.steps if not isinstance(step, Meet | Replicate | MoveSlots)]
-        await run.actor.send(local_steps, views)
+        await run.actor.send(local_steps, planned_views)
         # After replanning, skip the MEETs that were sent recently, because their handshakes may still be
         # under way. But if the run was stuck, send all MEETs.
-        min_age = 0.0 if all_meets_due else boost.handshake_seconds(handshake)
+        min_age = boost.handshake_seconds(handshake) if has_replanned and not stuck else 0.0
         meets = run.meets.take_due_planned(goal.plan.meets, min_age)
         if meets:
             run.report(Phase("meet", _describe(meets)))
-            await run.actor.send(meets, views, again=resending)
+            await run.actor.send(meets, planned_views, again=has_replanned)
         # `follow_plan` sends the REPLICATE steps, each as soon as the replica knows its primary.
         stop_reason = await follow_plan(run, goal, handshake, run_hooks, standstill)
         if members and stop_reason != "changed":
-            await _check_clones(run, members, views)
+            await _check_clones(run, members, planned_views)
         if stop_reason == "ready":
             boosted = boost.report().used and skip_reason is None
             all_answered = await listing.wait(boosted=boosted)
@@ -73,15 +73,15 @@ async def form(run: Run, goal: Goal) -> Goal:
                 run.set_goal(goal._replace(views=run.views))
                 empty_plan = Plan(steps=(), groups=goal.plan.groups)
                 return goal._replace(views=run.views, plan=empty_plan)
-        # "stuck" means that steps were lost: they had no effect within a handshake's lifetime. "changed"
-        # means that a role has changed, or that a node is back and may have been replaced. Replan either way.
+        # Replan in all other cases. "stuck" means that steps were lost: they had no effect within a
+        # handshake's lifetime. "changed" means that a role has changed, or that a node is back and may have
+        # been replaced. With "ready", a node stopped answering during `listing.wait`.
         stuck = stop_reason == "stuck"
         if not stuck:
             standstill = Standstill(run, handshake)
         goal = await poll_goal(run, stuck=stuck)
-        resending = True
-        all_meets_due = stuck
-        restarted = restarted_since(views, goal.views)
+        has_replanned = True
+        restarted = restarted_since(planned_views, goal.views)
         run.meets.forget(restarted)
         await boost.lower_again(restarted.values())
         # If the run is stuck and links are still missing, raise the low timeouts, because the nodes may be

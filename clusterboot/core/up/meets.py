@@ -52,8 +52,8 @@ class SentMeets:
         """Return the pairs that must still wait before their next extra MEET. `seconds` is the base pause."""
         time = now()
         delayed = set()
-        for pair, (sent_at, count) in self._backoff_by_pair.items():
-            if time - sent_at < backoff_seconds(seconds, count):
+        for pair, (pause_start, count) in self._backoff_by_pair.items():
+            if time - pause_start < backoff_seconds(seconds, count):
                 delayed.add(pair)
         return delayed
 

@@ -29,8 +29,10 @@ def _find_new_primaries(run: Run, goal: Goal) -> list[View]:
     The list is empty if too few primaries are serving, or if the timers must not be changed.
     """
     allowed = run.rebalance.has_stages and run.request.boost and run.topology.boost
+    if not allowed:
+        return []
     serving = [view for view in goal.views.values() if view.state_ok and view.me.slots]
-    if not allowed or len(serving) < _MIN_SERVING_PRIMARIES:
+    if len(serving) < _MIN_SERVING_PRIMARIES:
         return []
     primaries = []
     for name, place in goal.target.places.items():

@@ -50,11 +50,11 @@ class Nudges:
         """Nudge the next batch unless the nodes are busy; return whether any node was nudged."""
         await self._boost.adapt_timeouts(watch.answer_seconds, watch.away)
         self._answer_seconds.append(watch.answer_seconds)
-        usual_seconds = min(self._answer_seconds)
         self._note_growth(watch)
-        is_busy = watch.answer_seconds > usual_seconds + _BUSY_SECONDS
         if self._is_linking(watch):
             return False
+        usual_seconds = min(self._answer_seconds)
+        is_busy = watch.answer_seconds > usual_seconds + _BUSY_SECONDS
         if watch.away or is_busy:
             return False
         pings_per_node = len(watch.views)
@@ -69,11 +69,11 @@ class Nudges:
         # A nudge ends with two round trips, so the allowed time includes them.
         round_trip_seconds = min(usual_seconds, _BUSY_SECONDS)
         allowed_seconds = NUDGE_SECONDS + _BUSY_SECONDS + 2 * round_trip_seconds
-        # If a small batch was fast, keep the batch size. Such a batch says nothing about how many pings the
-        # nodes can take.
+        was_slow = batch_seconds > allowed_seconds
         was_large = len(batch) * pings_per_node >= self._pings_per_batch / 2
-        if batch_seconds > allowed_seconds or was_large:
-            # Resize the next batch so that it takes about the allowed time.
+        # Resize the next batch so that it takes about the allowed time. A small, fast batch is ignored,
+        # because it says nothing about how many pings the nodes can take.
+        if was_slow or was_large:
             self._pings_per_batch *= allowed_seconds / batch_seconds
         return True
 

@@ -61,8 +61,8 @@ class PendingSaves:
         self._moves.add((source.name, target.name))
         for name in views.shard_of(views[target.name]):
             # An unsaved target keeps its earlier view, so that a restart since then is noticed.
-            is_unsaved_target = name in self._targets and name not in self._saver.done
-            if source.key_count and not is_unsaved_target:
+            needs_new_view = name not in self._targets or name in self._saver.done
+            if source.key_count and needs_new_view:
                 self._targets[name] = views[name]
             self.note_received(name)
 
@@ -78,12 +78,12 @@ class PendingSaves:
 
     def work_before(self, steps: Sequence[Step], views: Views) -> Work | None:
         """Return the work that makes the keepers for `steps` save, or None if no keeper has to."""
-        names = keepers(steps, views)
-        if not self._unsaved(names, views):
+        keeper_names = keepers(steps, views)
+        if not self._unsaved(keeper_names, views):
             return None
         # Include the receivers, so that they can save first. A keeper may be the source of a move, and its
         # old file may be the only file that has the moved keys.
-        return self.work_for(names | self._receivers, views)
+        return self.work_for(keeper_names | self._receivers, views)
 
     def work_after_moves(self, views: Views) -> Work | None:
         """Return the work that makes all receivers of keys save, or None if they have saved."""
@@ -112,8 +112,6 @@ class PendingSaves:
         self.check_targets(goal.views)
         try:
             any_has_files = await self._save(names, goal.views)
-            if not any_has_files:
-                return goal
         except NodeFailed as failed:
             self._retries += 1
             must_fix = [problem for problem in failed.problems if problem.lasting is Lasting.UNTIL_FIXED]
@@ -122,6 +120,9 @@ class PendingSaves:
                 raise NodeFailed(*advised) from failed
             if self._retries > _MAX_RETRIES:
                 raise
+        else:
+            if not any_has_files:
+                return goal  # no node had to save, so the goal is still current
         return await poll_goal(self._run)
 
     async def _save(self, names: Collection[str], views: Views) -> bool:
@@ -172,7 +173,7 @@ class PendingSaves:
     def _sources_of(self, target: View, views: Views) -> list[str]:
         """Return the primaries that have sent keys to a target's shard, or all sources if that is unknown."""
         shard = views.shard_of(views[target.name])
-        sources = {source for source, receiver in self._moves if receiver in shard}
+        sources = {source for source, move_target in self._moves if move_target in shard}
         return sorted(sources or self.sources)
 
     async def warn_of_unsaved(self) -> None:

@@ -21,7 +21,7 @@ async def check_before_changes(run: Run, goal: Goal) -> None:
     views = goal.views
     steps = goal.full_plan.steps
     lost: Mapping[str, int] = {}  # by primary, the number of keys that clients cannot reach
-    count_failure_warnings: Iterable[Problem] = ()
+    count_failure_warnings: Iterable[Problem] = ()  # reported below, and only if nothing blocks the plan
     try:
         lost = await run.rebalance.count_unserved(goal)
     except NodeFailed as error:
@@ -52,6 +52,7 @@ def _one_warning_per_user(lacking: Iterable[Problem]) -> list[Problem]:
 
     Each user's first problem is kept. The result is ordered by where each user's last problem appeared.
     """
+    # The permission problems of one user all have the same advice, so group the problems by their advice.
     first_by_advice: dict[str, Problem] = {}
     last_position = {}
     for position, problem in enumerate(lacking):

@@ -51,7 +51,8 @@ class ReplicaListing:
         # The primaries that were sent WAIT: before their first replica connected, and after it connected.
         self._sent_without_replica: set[str] = set()
         self._sent_with_replica: set[str] = set()
-        self._done = run.mesh_only  # such a run attaches no replicas
+        # True once a node has rejected WAIT, or `wait` has ended. A mesh-only run attaches no replicas.
+        self._done = run.mesh_only
 
     async def after_look(self, watch: Watch) -> bool:
         """Advance the offsets that are still 0, and return whether any node was sent a command."""
@@ -65,6 +66,8 @@ class ReplicaListing:
         Redis 7.0. The offset from the later WAIT may reach the replica one second late, because after a sync
         the replication stream waits for the replica's acknowledgment.
         """
+        if self._done:
+            return False
         with_replica = set()
         awaiting_replica = set()
         for view in views:
@@ -77,7 +80,7 @@ class ReplicaListing:
         first_attempts = awaiting_replica - self._sent_without_replica
         second_attempts = with_replica - self._sent_with_replica
         due = sorted(first_attempts | second_attempts)
-        if self._done or not due:
+        if not due:
             return False
         self._sent_without_replica |= first_attempts
         self._sent_with_replica |= second_attempts
@@ -97,8 +100,6 @@ class ReplicaListing:
         views = run.views
         owner_ids = {view.id for view in views.primaries if view.me.slots}
         replica_ids = {view.id for view in views.values() if view.me.primary_id in owner_ids}
-        wait_seconds = self._wait_seconds(boosted=boosted)
-        pings_come_soon = wait_seconds is not None
         behind = list(views)
         failed = False
 
@@ -113,15 +114,15 @@ class ReplicaListing:
             failed = bool(away)
             return bool(behind) and not failed
 
-        # Even when this does not wait for pings, allow some time for advancing the offsets.
-        wanted_seconds = _BOOSTED_SECONDS if wait_seconds is None else wait_seconds
-        # Leave time for the rest of the run.
-        limit = min(wanted_seconds, run.deadline.remaining() / 2)
+        limit = self._wait_seconds(boosted=boosted)
+        pings_come_soon = limit is not None
+        if limit is None:
+            limit = _BOOSTED_SECONDS  # without a wait for pings, this only limits `_advance`
+        half_of_remaining = run.deadline.remaining() / 2  # leave time for the rest of the run
         with suppress(TimeoutError):
-            async with asyncio.timeout(limit):
+            async with asyncio.timeout(min(limit, half_of_remaining)):
                 await self._advance(views.values())
-                should_wait = pings_come_soon and not self._done
-                if replica_ids and should_wait:
+                if replica_ids and pings_come_soon and not self._done:
                     await poll_while(is_pending, pause=_POLL_SECONDS)
                     advanced_early = [
                         views[name] for name in self._planned_primaries if name in self._sent_without_replica

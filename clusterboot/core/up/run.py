@@ -243,7 +243,8 @@ async def look_again(run: Run) -> Views:
             if not newly_away:
                 run.members = members
                 return views
-        # Keep the last views of nodes that are away. Without them, the other nodes would seem to lack peers.
+        # A listed node or a retiring member is away, so report this look and try again. Keep the last views
+        # of nodes that are away. Without them, the other nodes would seem to lack peers.
         verdict = run.goal.judge.verdict(look.views, look.away)
         run.record_look(run.views.with_views(look.views), look.away, verdict)
         run.report(events.Looked(verdict, away=tuple(look.away)))
@@ -282,11 +283,13 @@ def accept_goal(run: Run, goal: Goal, *, stuck: bool = False) -> Goal:
         run.warn((*unmarked_setting_warnings(views), *leaving.warnings))
         # Check the memory only in the first goal. Memory use fluctuates, so later checks would warn again.
         run.rebalance.suggest(uneven_memory_warnings(run.topology, views))
+    # Each node must still have its earlier ID, unless this run has reset the node.
     earlier_ids = run.goal.judge.ids if run.goal is not None else {}
     expected_ids = {
         name: node_id for name, node_id in earlier_ids.items() if name not in run.rebalance.new_ids
     }
     raise_problems(mid_run_problems(expected_ids, views, goal.refusals, acted=bool(run.actor.done)))
+    # This comes after the refusals, because a refused run gives up no redundancy.
     if is_first and run.rebalance.has_work(goal):
         warn_about_redundancy(run, run.topology, forecast_for(run, goal))
     warnings = run.rebalance.unfixed(goal.warnings)
