@@ -99,13 +99,13 @@ def moves_by_contents(
     `owned` holds every primary's slots, including primaries that are retiring or empty. `weights` holds the
     weights of the primaries that remain.
     """
-    before = [""] * SLOT_COUNT  # each slot's owner
+    owners_before = [""] * SLOT_COUNT  # by slot
     for name, slots in owned.items():
         for slot in slots:
-            before[slot] = name
+            owners_before[slot] = name
     names = list(owned)
     tolerance = _TRIGGER_PERCENT[contents.by] / 100  # as a fraction of a share, like `max_fill`
-    owners = before
+    owners = owners_before
     for _ in range(_MAX_ROUNDS):
         best = _Round(owners, names, weights, contents, big_first=False)
         if best.max_fill > 1 + tolerance:
@@ -118,7 +118,7 @@ def moves_by_contents(
         owners = best.owners
     moved: defaultdict[tuple[str, str], list[int]] = defaultdict(list)
     for slot, target in enumerate(owners):
-        source = before[slot]
+        source = owners_before[slot]
         if source != target:
             moved[source, target].append(slot)
     return tuple(
@@ -140,10 +140,11 @@ def stats_on_value(view: View) -> str:
 
 def no_stats_refusal(view: View) -> Problem:
     """Return the refusal to balance by load when a node does not track it."""
-    needed = "at least Redis 8.2 or Valkey 8.0"
     can_track_load = bool(stats_on_value(view))
     if can_track_load:
         needed = "permission to run CLUSTER SLOT-STATS and CONFIG SET cluster-slot-stats-enabled"
+    else:
+        needed = "at least Redis 8.2 or Valkey 8.0"
     message = f"{view.name} does not track load per slot, which requires {needed}."
     hint = "set 'balance: memory' in the topology file, which works on all servers"
     return refusal("load-not-counted", message, view.name, hint=hint)
@@ -152,9 +153,9 @@ def no_stats_refusal(view: View) -> Problem:
 def oversized_slots(weights: Iterable[float], contents: SlotUsage) -> list[int]:
     """Return the slots that exceed even the largest share by more than `_AIM_PERCENT`, biggest first."""
     sizes = contents.sizes
-    shares = list(weights)
+    all_weights = list(weights)
     total_with_tolerance = (1 + _AIM_PERCENT / 100) * sum(sizes.values())
-    limit = total_with_tolerance * max(shares) / sum(shares)
+    limit = total_with_tolerance * max(all_weights) / sum(all_weights)
     limit = max(limit, _MIN_OVERSIZED[contents.by])
     oversized = [slot for slot, size in sizes.items() if size > limit]
     return sorted(oversized, key=lambda slot: sizes[slot], reverse=True)
@@ -184,7 +185,8 @@ class _Round:
         self._totals = self._current_totals(names)
         self._goals = self._goal_totals()
         # Moves are forced if a retiring primary still has slots, or if a remaining primary has none.
-        forced = set(self.owners) != weights.keys()
+        primaries_with_slots = set(self.owners)
+        forced = primaries_with_slots != weights.keys()
         trigger = _TRIGGER_PERCENT[contents.by]
         if forced or any(self._percent_off(name) > trigger for name in names):
             unchanged = list(self.owners)
@@ -254,15 +256,14 @@ class _Round:
         for size, slot in biggest_first:
             if size < min_size:
                 break
-            name = self.owners[slot]
-            may_stay = False
-            if name in weights:
-                share = self._unit_share * weights[name]
-                may_stay = placed[name] + size <= share * headroom
-            if not may_stay:
-                name = self._emptiest(placed, size)
-            placed[name] += size
-            self.owners[slot] = name
+            owner = self.owners[slot]
+            may_stay = False  # a retiring primary keeps no slot
+            if owner in weights:
+                share = self._unit_share * weights[owner]
+                may_stay = placed[owner] + size <= share * headroom
+            new_owner = owner if may_stay else self._emptiest(placed, size)
+            placed[new_owner] += size
+            self.owners[slot] = new_owner
 
     def _emptiest(self, totals: Mapping[str, float], size: float) -> str:
         """Return the primary that would be the least full for its weight after receiving `size`."""
@@ -296,7 +297,8 @@ class _Round:
             empty_targets = [name for name in to_receive if self._totals[name] == 0]
             candidates = empty_targets or list(to_receive)
             target = max(candidates, key=lambda name: to_receive[name])
-            room = min(self._totals[source] - final_total, to_receive[target])
+            left_to_send = self._totals[source] - final_total
+            room = min(left_to_send, to_receive[target])
             if room <= negligible:
                 break
             margin = min(self._max_run_error, room / 4)

@@ -29,6 +29,8 @@ def _unowned_refusal(owner: str, others: Sequence[str], owner_id: str, slots: Sl
 
     If those nodes have lost their data, the advice is to assign the slots to `owner`.
     """
+    # For one node, the message ends with "a may have the keys but does not answer." The first step reads
+    # "if a still has its data, list it under 'nodes', run … to see how to start it safely, and stop here".
     return refusal(
         "open-slot-unclear",
         f"{_slots_are(slots)} open from an unfinished move, and no node serves {it_or_them(slots)}. "
@@ -336,7 +338,7 @@ class _Planner:
             # never got.
             owner = self._new_owner(slot)
             absent_ids = self._absent_ids(slot)
-            if absent_ids:
+            if absent_ids:  # an absent node may have the keys, so the slot stays unowned
                 if is_open:
                     self._refuse(_unowned_refusal, slot, owner, absent_ids)
                 return
@@ -360,37 +362,34 @@ class _Planner:
     def _plan_open_slot(self, slot: int, owner: str) -> None:
         """Decide on an open slot. If one other primary has received some of its keys, move the rest there."""
         with_keys = self._others_with_keys(slot, owner)
-        importers = [name for name, slots in self._importing.items() if slot in slots and name != owner]
-        target_id = self._migrating[owner].get(slot)
-        named_target = self._shard_primary(target_id) if target_id else None
-        # If the MIGRATING target is no longer known, assume that a node with keys is its promoted replica.
-        lost_target_id = None if named_target else target_id
-        receivers = [name for name in importers if name not in self._merged]
-        if not target_id:
-            # The owner is not MIGRATING, so ignore an importer that names another primary as its source. That
-            # state remains from an interrupted deletion of leftovers (`moves.half_moved_slots`), not from a
-            # move. Keep an importer whose source is not currently a primary (None), because the owner may
-            # have taken over from that source.
-            receivers = [name for name in receivers if self._source_of(name, slot) in (None, owner)]
-        if lost_target_id:
-            targets = with_keys
-        else:
-            targets = [name for name in with_keys if name == named_target or name in receivers]
-        if named_target in targets:
-            targets = [named_target]  # clients are redirected there for keys that the owner does not have
         claiming = [name for name in with_keys if self._claims(name, slot)]
         if claiming:
             self._refuse(_unclear_keys_refusal, slot, owner, claiming)
             return
+        importers = [name for name, slots in self._importing.items() if slot in slots and name != owner]
+        # If the owner is MIGRATING, the node that it names is either in a known shard or lost.
+        named_id = self._migrating[owner].get(slot)
+        named_target = self._shard_primary(named_id) if named_id else None
+        lost_target_id = None if named_target else named_id
+
+        # The `targets` are the nodes whose keys came from the move. Any other keys are leftovers.
+        if lost_target_id:
+            targets = with_keys  # assume that a node with keys is the lost target's promoted replica
+        elif named_target in with_keys:
+            targets = [named_target]  # clients are redirected there for keys that the owner does not have
+        else:
+            move_importers = self._importers_in_move(importers, slot, owner)
+            targets = [name for name in with_keys if name in move_importers]
         if len(targets) > 1:
             self._refuse(_unclear_keys_refusal, slot, owner, targets)
             return
         with_leftovers = [name for name in with_keys if name not in targets]
         self._add_leftovers(slot, valid_on=(owner, *targets), with_keys=with_leftovers)
-        target = targets[0] if targets else None
-        if lost_target_id and target is None:
+        if lost_target_id and not targets:
             self._refuse(_lost_target_refusal, slot, owner, [lost_target_id])
             return
+
+        target = targets[0] if targets else None
         if target is None and named_target in importers:
             # No key has moved yet, but both ends are open, so a move was intended. Finish it if possible.
             obstacle = move_version_refusal(self._views[owner], self._views[named_target], "copy")
@@ -399,11 +398,22 @@ class _Planner:
         for name in importers:
             if name != target:
                 self._decisions[SetStable, name].append(slot)
-        abandons_move = bool(target_id) and target is None
+        abandons_move = bool(named_id) and target is None
         if abandons_move or slot in self._importing[owner]:
             self._decisions[SetStable, owner].append(slot)
         if target is not None:
             self._decisions[MoveSlots, owner, target].append(slot)
+
+    def _importers_in_move(self, importers: Iterable[str], slot: int, owner: str) -> list[str]:
+        """Return the `importers` whose IMPORTING state may come from a move off `owner`."""
+        unmerged = [name for name in importers if name not in self._merged]
+        if self._migrating[owner].get(slot):
+            return unmerged
+        # The owner is not MIGRATING, so ignore an importer that names another primary as its source. That
+        # state remains from an interrupted deletion of leftovers (`moves.half_moved_slots`), not from a
+        # move. Keep an importer whose source is not currently a primary (None), because the owner may
+        # have taken over from that source.
+        return [name for name in unmerged if self._source_of(name, slot) in (None, owner)]
 
     def _source_of(self, importer: str, slot: int) -> str | None:
         """Return the node from which `importer` imports a slot, or None if that node is not a primary now."""

@@ -74,6 +74,7 @@ def place_nodes(
     if topology.slots == "none":
         # A mesh only: no slots, no replicas and no warnings.
         return Placement({node.name: current.get(node.name, Place("primary")) for node in topology.nodes})
+    # The "planned" primaries and replicas are what fresh nodes would get. `current` takes precedence.
     planned = fresh_primaries(topology, formats)
     primaries = _live_primaries(topology, current, planned, formats) if current else planned
     slots = _assign_slots(topology, primaries, current, planned=planned, elsewhere=elsewhere)
@@ -165,32 +166,33 @@ def _live_primaries(topology: Topology, current: Places, planned: set[str], form
 
     `planned` holds the primaries that would be chosen if all nodes were fresh. They are preferred.
     """
-    chosen = {name for name, place in current.items() if place.role == "primary"}
-    replicated = {node.replica_of for node in topology.nodes if node.replica_of}
-    declared = {node.name for node in topology.nodes if node.name in replicated or declared_role(node)}
-    replaced = {node.replica_of for node in topology.nodes if node.name in chosen}
+    existing = {name for name, place in current.items() if place.role == "primary"}
+    named_as_primary = {node.replica_of for node in topology.nodes if node.replica_of}
+    declared = {node.name for node in topology.nodes if node.name in named_as_primary or declared_role(node)}
+    taken_over = {node.replica_of for node in topology.nodes if node.name in existing}
     candidates = [
-        node for node in topology.nodes if node.name in replicated or declared_role(node) != "replica"
+        node for node in topology.nodes if node.name in named_as_primary or declared_role(node) != "replica"
     ]
 
     # Prefer the planned primaries, so that an interrupted run continues as planned. But if a node's replica
     # has taken over, put that node last. Otherwise, the failover would be undone if the node returns empty.
     def drawbacks(node: Node) -> tuple[bool, bool, bool]:
-        was_replaced = node.name in replaced
+        was_taken_over = node.name in taken_over
         is_undeclared = node.name not in declared
         is_unplanned = node.name not in planned
-        return was_replaced, is_undeclared, is_unplanned
+        return was_taken_over, is_undeclared, is_unplanned
 
     candidates.sort(key=drawbacks)
     free = [node for node in candidates if node.name not in current]
-    vacancies = max(0, primary_count(topology) - len(chosen))
+    vacancies = max(0, primary_count(topology) - len(existing))
     preferred = free[:vacancies]
-    options = [chosen | {node.name for node in preferred}]
+    options = [existing | {node.name for node in preferred}]
     if formats:
-        fixed = chosen | {node.name for node in preferred if node.name in declared}
+        # With mixed versions, also try other nodes in place of the preferred nodes that are undeclared.
+        fixed = existing | {node.name for node in preferred if node.name in declared}
         taken = [node for node in topology.nodes if node.name in fixed]
         undeclared = [node for node in free if node.name not in declared]
-        missing_count = len(chosen) + len(preferred) - len(fixed)
+        missing_count = len(existing) + len(preferred) - len(fixed)
         choices = _primary_choices(undeclared, taken, missing_count, formats)
         options += [fixed | set(choice) for choice in choices]
     for option in options:
@@ -264,6 +266,7 @@ def _assign_slots(
     nodes = [node for node in topology.nodes if node.name in planned]
     slots_or_weights = {node.name: node.weight if node.slots is None else node.slots for node in nodes}
     planned_slots = allot_slots(slots_or_weights)
+    assigned = dict(served)
     unassigned = NO_SLOTS
     for name, whole_share in planned_slots.items():
         primary = current_primary_of.get(name, name)
@@ -271,19 +274,19 @@ def _assign_slots(
         # A node that took over from `name` inherits this share, unless that node has a share of its own.
         has_other_share = primary != name and primary in planned_slots
         if primary in primaries and not has_other_share:
-            served[primary] = served.get(primary, NO_SLOTS) | share
+            assigned[primary] = assigned.get(primary, NO_SLOTS) | share
         else:
             unassigned |= share
     if unassigned:
         # Some planned primaries did not become primaries. Their shares go to the primaries without slots or,
         # if there are none, to all primaries.
         names = [node.name for node in topology.nodes if node.name in primaries]
-        slotless = [name for name in names if not served.get(name)]
+        slotless = [name for name in names if not assigned.get(name)]
         substitutes = slotless or names
         equal_shares = split_by_weight(unassigned, [1] * len(substitutes))
         for name, share in zip(substitutes, equal_shares, strict=True):
-            served[name] = served.get(name, NO_SLOTS) | share
-    return served
+            assigned[name] = assigned.get(name, NO_SLOTS) | share
+    return assigned
 
 
 def _fixed_primary_of(topology: Topology, primaries: set[str], current: Places) -> dict[str, str]:
@@ -322,16 +325,16 @@ def _assign_replicas(
     primary_of = _fixed_primary_of(topology, primaries, current)
     free = [node for node in topology.nodes if node.name not in primaries and node.name not in primary_of]
     preferred: dict[str, str] = {}
-    for name, planned in planned_primary_of.items():
+    for name, planned_primary in planned_primary_of.items():
         # Another node may have taken over from the planned primary.
-        primary = current_primary_of.get(planned, planned)
+        primary = current_primary_of.get(planned_primary, planned_primary)
         replica = nodes[name]
-        if spread.closeness(nodes[primary], replica) <= spread.closeness(nodes[planned], replica):
+        if spread.closeness(nodes[primary], replica) <= spread.closeness(nodes[planned_primary], replica):
             preferred[name] = primary
-    chosen = [node for node in topology.nodes if node.name in primaries]
+    primary_nodes = [node for node in topology.nodes if node.name in primaries]
     existing = Counter(primary_of.values())
     assigned = spread.assign_replicas(
-        replicas=free, primaries=chosen, existing=existing, preferred=preferred, formats=formats
+        replicas=free, primaries=primary_nodes, existing=existing, preferred=preferred, formats=formats
     )
     return primary_of | assigned
 

@@ -23,6 +23,7 @@ def shared_domain_warnings(
         replicas = _replicas_sharing(domain, topology, primary_of)
         if replicas:
             pairs = [f"{name} with {primary_of[name]}" for name in replicas]
+            # Such as "2 replicas share a zone with their primary: d with a and e with b."
             replicas_share = count_of(len(pairs), "replica shares", "replicas share")
             message = f"{replicas_share} a {domain} with {inflect('its', pairs)} primary: {join_few(pairs)}."
             hint = _unpin_hint(domain, topology, primary_of, formats)
@@ -92,10 +93,10 @@ def _unpin_hint(
 
 
 def _replace_hint(domain: str, replicas: list[str]) -> str:
-    new = "this replica with a node" if len(replicas) == 1 else "these replicas with nodes"
-    old = "the old node" if len(replicas) == 1 else "the old nodes"
+    replicas_with_nodes = "this replica with a node" if len(replicas) == 1 else "these replicas with nodes"
+    old_nodes = "the old node" if len(replicas) == 1 else "the old nodes"
     preposition = "in" if domain == "zone" else "on"
     return (
-        f"replace {new} {preposition} another {domain}. If the cluster is already "
-        f"formed, list {old} under 'retire' and run '{REBALANCE}'"
+        f"replace {replicas_with_nodes} {preposition} another {domain}. If the cluster is already "
+        f"formed, list {old_nodes} under 'retire' and run '{REBALANCE}'"
     )

@@ -70,19 +70,19 @@ def plan_moves(
     if unknown:
         raise ValueError(f"the slots of {sorted(unknown)} are unknown")
     # Explicitly assigned slots go to their primary. All other slots are pooled and distributed by weight.
-    explicit_by_owner = {name: want for name, want in wanted.items() if isinstance(want, Slots)}
-    explicit = union(explicit_by_owner.values())
+    explicit_by_name = {name: want for name, want in wanted.items() if isinstance(want, Slots)}
+    all_explicit = union(explicit_by_name.values())
     moving: dict[tuple[str, str], Slots] = {}
     pool: dict[str, Slots] = {}
-    for name, slots in owned.items():
-        pool[name] = slots - explicit
-        misplaced = (slots & explicit) - explicit_by_owner.get(name, NO_SLOTS)
+    for source, slots in owned.items():
+        pool[source] = slots - all_explicit
+        misplaced = (slots & all_explicit) - explicit_by_name.get(source, NO_SLOTS)
         if not misplaced:
             continue
-        for owner, owner_slots in explicit_by_owner.items():
-            part = misplaced & owner_slots
+        for target, target_slots in explicit_by_name.items():
+            part = misplaced & target_slots
             if part:
-                moving[name, owner] = part
+                moving[source, target] = part
     for pair, slots in _share_pool(pool, wanted, tolerance).items():
         moving[pair] = moving.get(pair, NO_SLOTS) | slots
     pairs = sort_pairs(moving, owned)
@@ -123,17 +123,18 @@ def _slots_to_give(slots: Slots, count: int) -> Slots:
 
     given: list[tuple[int, int]] = []
     ranges = sorted(slots.ranges, key=shortest_then_highest)
+    left_to_give = count
     for low, high in ranges:
+        if left_to_give <= 0:
+            break
         size = high - low + 1
-        remainder = size - count
-        leaves_remainder = 0 < remainder <= _MAX_REMAINDER
+        leaves_tiny_remainder = 0 < size - left_to_give <= _MAX_REMAINDER
         is_last = (low, high) == ranges[-1]
-        if leaves_remainder and not is_last:
+        if leaves_tiny_remainder and not is_last:
             continue
-        if count > 0:
-            taken = min(count, size)
-            given.append((high - taken + 1, high))
-            count -= taken
+        taken = min(left_to_give, size)
+        given.append((high - taken + 1, high))
+        left_to_give -= taken
     return Slots.of(given)
 
 
@@ -213,7 +214,7 @@ class _Draft:
             rest = slots
             while rest:
                 target = targets[-1]
-                excess = len(rest) - self._room[target]
+                excess = len(rest) - self._room[target]  # if this is negative, all of `rest` is given
                 rest, given = rest.take(excess)  # the lowest slots are left for the next target
                 for low, high in given.ranges:
                     self._give(low, high, target)
@@ -254,8 +255,8 @@ class _Draft:
         pieces = []
         low = 0
         for source, source_run in groupby(self._before):
-            end = low + len(list(source_run))
-            for target, target_run in groupby(self._after[low:end]):
+            source_end = low + len(list(source_run))  # the loop below advances `low` to this slot
+            for target, target_run in groupby(self._after[low:source_end]):
                 size = len(list(target_run))
                 if source != target:
                     high = low + size - 1

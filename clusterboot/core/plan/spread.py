@@ -91,29 +91,29 @@ def assign_replicas(
     """
     if not replicas:
         return {}
-    count = Counter({node.name: existing.get(node.name, 0) for node in primaries})
-    height, extra_places = fill_level(count.values(), len(replicas))
+    counts = Counter({node.name: existing.get(node.name, 0) for node in primaries})
+    height, extra_places = fill_level(counts.values(), len(replicas))
     names = [node.name for node in replicas]
-    fit = VersionFit(formats or {}, counts=count, replicas=names, height=height)
+    fit = VersionFit(formats or {}, counts=counts, replicas=names, height=height)
     if not fit.possible:  # ignore the versions
-        fit = VersionFit(formats={}, counts=count, replicas=[], height=height)
+        fit = VersionFit(formats={}, counts=counts, replicas=[], height=height)
     kept: dict[str, str] = {}
     for node in replicas:
         primary = preferred.get(node.name)
-        if primary is None or primary not in count:
+        if primary is None or primary not in counts:
             continue
         limit = height + 1 if extra_places > 0 else height
-        if count[primary] >= limit:
+        if counts[primary] >= limit:
             continue
-        was_assigned = fit.try_assign(primary, node.name, count[primary])
+        was_assigned = fit.try_assign(primary, node.name, counts[primary])
         if was_assigned:
-            if count[primary] == height:
+            if counts[primary] == height:
                 extra_places -= 1
-            count[primary] += 1
+            counts[primary] += 1
             kept[node.name] = primary
     unassigned = [node for node in replicas if node.name not in kept]
-    pairs = _assign_round_robin(unassigned, primaries, count, fit)
-    return kept | _swap_for_distance(pairs, primaries, count, fit)
+    pairs = _assign_round_robin(unassigned, primaries, counts, fit)
+    return kept | _swap_for_distance(pairs, primaries, counts, fit)
 
 
 def improved_pairs(
@@ -124,10 +124,10 @@ def improved_pairs(
     Replicas stay where they are unless a move helps. `fixed` has, for each primary, the number of its
     replicas that are not in `pairs`.
     """
-    count = Counter({node.name: fixed.get(node.name, 0) for node in primaries})
-    count.update(primary.name for _, primary in pairs)
-    fit = VersionFit(formats, counts=count, replicas=[], height=0)  # only its `can_replicate` is used
-    improved = _even_out(pairs, primaries, count, fit)
+    counts = Counter({node.name: fixed.get(node.name, 0) for node in primaries})
+    counts.update(primary.name for _, primary in pairs)
+    fit = VersionFit(formats, counts=counts, replicas=[], height=0)  # only its `can_replicate` is used
+    improved = _even_out(pairs, primaries, counts, fit)
     # Try swaps first among the replicas that must move anyway. Otherwise, after an interrupted run, the next
     # plan could undo that run's changes.
     before = {replica.name: primary.name for replica, primary in pairs}
@@ -137,24 +137,24 @@ def improved_pairs(
         return replica is not None and before[replica.name] == primary.name
 
     improved.sort(key=is_unchanged)  # the changed pairs come first
-    return _swap_for_distance(improved, primaries, count, fit)
+    return _swap_for_distance(improved, primaries, counts, fit)
 
 
 def _even_out(
-    pairs: Iterable[_Pair], primaries: Sequence[Node], count: Counter[str], fit: VersionFit
+    pairs: Iterable[_Pair], primaries: Sequence[Node], counts: Counter[str], fit: VersionFit
 ) -> list[_Pair]:
-    """Move replicas from the fullest primaries to primaries with at least two fewer. Updates `count`."""
+    """Move replicas from the fullest primaries to primaries with at least two fewer. Updates `counts`."""
     improved = list(pairs)
     while improved:
-        highest_count = max(count[primary.name] for _, primary in improved)
+        highest_count = max(counts[primary.name] for _, primary in improved)
         best_rank: tuple[int, int] | None = None
         best_move: tuple[int, Node] | None = None
         for index, (replica, primary) in enumerate(improved):
-            if count[primary.name] != highest_count:
+            if counts[primary.name] != highest_count:
                 continue
             for node in primaries:
-                if count[node.name] + 2 <= highest_count and _fits(fit, node, replica):
-                    rank = (count[node.name], closeness(node, replica))
+                if counts[node.name] + 2 <= highest_count and _fits(fit, node, replica):
+                    rank = (counts[node.name], closeness(node, replica))
                     if best_rank is None or rank < best_rank:
                         best_rank = rank
                         best_move = (index, node)
@@ -162,16 +162,16 @@ def _even_out(
             break
         index, new_primary = best_move
         replica, old_primary = improved[index]
-        count[old_primary.name] -= 1
-        count[new_primary.name] += 1
+        counts[old_primary.name] -= 1
+        counts[new_primary.name] += 1
         improved[index] = (replica, new_primary)
     return improved
 
 
 def _assign_round_robin(
-    replicas: Sequence[Node], primaries: Sequence[Node], count: Counter[str], fit: VersionFit
+    replicas: Sequence[Node], primaries: Sequence[Node], counts: Counter[str], fit: VersionFit
 ) -> list[_Pair]:
-    """Deal out `replicas`, and update `count`.
+    """Deal out `replicas`, and update `counts`.
 
     In each turn, the primary with the fewest replicas gets the replica that is most distant from it.
     """
@@ -183,7 +183,7 @@ def _assign_round_robin(
         stack_by_domain.setdefault(domain, []).append(node)
     stacks = list(stack_by_domain.values())
     order = {node.name: index for index, node in enumerate(replicas)}
-    queue = [(count[node.name], index) for index, node in enumerate(primaries)]
+    queue = [(counts[node.name], index) for index, node in enumerate(primaries)]
     heapify(queue)
     pairs: list[_Pair] = []
 
@@ -196,14 +196,14 @@ def _assign_round_robin(
         return closeness(primary, next_replica), -len(stack), order[next_replica.name]
 
     while stacks:
-        existing, index = heappop(queue)
+        replica_count, index = heappop(queue)
         primary = primaries[index]
         stacks.sort(key=furthest_then_fullest)
         for stack in stacks:
-            was_assigned = fit.try_assign(primary.name, stack[-1].name, existing)
+            was_assigned = fit.try_assign(primary.name, stack[-1].name, replica_count)
             if was_assigned:
-                heappush(queue, (existing + 1, index))
-                count[primary.name] += 1
+                heappush(queue, (replica_count + 1, index))
+                counts[primary.name] += 1
                 replica = stack.pop()
                 pairs.append((replica, primary))
                 break
@@ -214,21 +214,21 @@ def _assign_round_robin(
 
 
 def _swap_for_distance(
-    pairs: list[_Pair], primaries: Sequence[Node], count: Counter[str], fit: VersionFit
+    pairs: list[_Pair], primaries: Sequence[Node], counts: Counter[str], fit: VersionFit
 ) -> dict[str, str]:
     """Return each replica's primary, after swapping pairs of replicas wherever that increases the distance.
 
     The lowest count of replicas is `height`. A primary with one more replica has an "extra" replica. Only
     an extra replica can be swapped with a vacancy, so that the counts stay even.
     """
-    height = min(count.values(), default=0)
+    height = min(counts.values(), default=0)
     # A primary without an extra replica has a vacancy to swap with.
-    pairs += [(None, node) for node in primaries if count[node.name] == height]
+    pairs += [(None, node) for node in primaries if counts[node.name] == height]
     nodes = (node for node in chain.from_iterable(pairs) if node is not None)
     locations = {(node.zone, node.host) for node in nodes}
-    may_improve = len(locations) > 1
+    may_improve = len(locations) > 1  # no swap helps if all nodes share one zone and host
     while may_improve:
-        may_improve = False
+        may_improve = False  # unless this pass makes a swap
         for left, (replica, primary) in enumerate(pairs):
             own_closeness = closeness(primary, replica)
             if own_closeness == 0:
@@ -241,11 +241,11 @@ def _swap_for_distance(
                 if not (_fits(fit, primary, other_replica) and _fits(fit, other_primary, replica)):
                     continue
                 if other_replica is None:
-                    stays_even = count[primary.name] == height + 1 and count[other_primary.name] == height
+                    stays_even = counts[primary.name] == height + 1 and counts[other_primary.name] == height
                     if not stays_even:
                         continue
-                    count[primary.name] -= 1
-                    count[other_primary.name] += 1
+                    counts[primary.name] -= 1
+                    counts[other_primary.name] += 1
                 pairs[left] = (other_replica, primary)
                 pairs[right] = (replica, other_primary)
                 may_improve = True
@@ -285,8 +285,10 @@ class VersionFit:
         def reads(reader: RdbFormat, sent: RdbFormat) -> bool:
             return rdb_readable(sent, reader)
 
+        # Each replica needs room on a primary whose format it reads.
         if not _has_enough_matches(wanted=self._unassigned, offered=self._room, fits=reads):
             return False
+        # Each primary needs enough replicas that can read its format.
         return _has_enough_matches(wanted=self._need, offered=self._unassigned, fits=rdb_readable)
 
     def can_replicate(self, primary: str, replica: str) -> bool:
@@ -324,13 +326,13 @@ def _has_enough_matches(
 
     Checking every subset is cheap, because a cluster has only a few formats.
     """
-    used = [version for version, count in wanted.items() if count]
+    used = [rdb_format for rdb_format, count in wanted.items() if count]
     for size in range(1, len(used) + 1):
         for subset in combinations(used, size):
-            needed = sum(wanted[version] for version in subset)
+            needed = sum(wanted[rdb_format] for rdb_format in subset)
             matches = 0
             for other, count in offered.items():
-                if any(fits(version, other) for version in subset):
+                if any(fits(rdb_format, other) for rdb_format in subset):
                     matches += count
             if matches < needed:
                 return False
@@ -345,21 +347,21 @@ def quotas_by_format(candidates: Iterable[RdbFormat], count: int) -> Iterator[di
     some formats are unknown, or if some formats cannot read each other.
     """
     available = Counter(candidates)
-    known = sorted(version for version in available if version is not None)
+    known = sorted(rdb_format for rdb_format in available if rdb_format is not None)
     # A format is "ranked" if it can read all older formats, and all newer formats can read it.
     ranked = []
-    for version in known:
-        if all(rdb_readable(sent=min(version, other), reader=max(version, other)) for other in known):
-            ranked.append(version)
-    unranked = [version for version in known if version not in ranked]
-    limits = [available[version] for version in unranked]
+    for rdb_format in known:
+        if all(rdb_readable(sent=min(rdb_format, other), reader=max(rdb_format, other)) for other in known):
+            ranked.append(rdb_format)
+    unranked = [rdb_format for rdb_format in known if rdb_format not in ranked]
+    limits = [available[rdb_format] for rdb_format in unranked]
     most_unknown = min(available[None], count)  # None is the unknown format
     for unknown_quota in range(most_unknown + 1):
         remaining = count - unknown_quota
         quotas: dict[RdbFormat, int] = {None: unknown_quota}
-        for version in ranked:
-            quotas[version] = min(available[version], remaining)
-            remaining -= quotas[version]
+        for rdb_format in ranked:
+            quotas[rdb_format] = min(available[rdb_format], remaining)
+            remaining -= quotas[rdb_format]
         for split in _splits(remaining, limits):
             unranked_quotas = dict(zip(unranked, split, strict=True))
             yield quotas | unranked_quotas
