@@ -59,7 +59,9 @@ def expiring_keys(view: View) -> int:
 
 def is_wide_gap(missing: int, total: int) -> bool:
     """Return whether more keys are missing than ordinary writes between two counts would explain."""
-    min_allowance = min(100, total / 2)  # among few keys, a few writes are already more than 1%
+    # Allow 1% of the keys. Among few keys, a few writes are already more than that, so allow at least 100
+    # keys, or half of all keys if that is less.
+    min_allowance = min(100, total / 2)
     allowance = max(total / 100, min_allowance)
     return missing > allowance
 
@@ -108,12 +110,10 @@ async def check_replica_keys(session: Session, primary: View, replica: View) -> 
         for _ in range(_MAX_COMPARISONS):
             replica = await with_fresh_info(fleet, replica)
             primary_samples.append(await with_fresh_info(fleet, primary))
-            primary_keys_by_offset = {}
-            for sample in primary_samples:
-                offset = to_int(sample.info.get("master_repl_offset", ""))
-                primary_keys_by_offset[offset] = sample.key_count
             if not replica.in_sync:
                 return False
+            primary_keys_by_offset = _key_counts_by_offset(primary_samples)
+            # This is the primary's count at the replica's offset, if a sample was taken at that offset.
             exact = primary_keys_by_offset.get(replica.repl_offset)
             if exact is not None:
                 if replica.key_count < exact:
@@ -126,7 +126,15 @@ async def check_replica_keys(session: Session, primary: View, replica: View) -> 
             evicted_keys = to_int(replica.info.get("evicted_keys", ""))
             if in_range and not evicted_keys:
                 return True
-    return False
+    return False  # a node has failed, or no comparison was conclusive
+
+
+def _key_counts_by_offset(primary_samples: Iterable[View]) -> dict[int, int]:
+    counts = {}
+    for sample in primary_samples:
+        offset = to_int(sample.info.get("master_repl_offset", ""))
+        counts[offset] = sample.key_count
+    return counts
 
 
 def drift_warning(finding: str, replica: View) -> Problem:

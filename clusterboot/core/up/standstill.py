@@ -59,7 +59,7 @@ def out_of_time_error(run: Run, problems: Sequence[Problem]) -> OutOfTime:
     answering = run.views.only(run.views.keys() - away_names)
     unresponsive_by_id = {}
     for problem in away:
-        if problem.node:
+        if problem.node:  # always true, because the node is in `ids`
             unresponsive_by_id[ids[problem.node]] = problem.cause in UNRESPONSIVE
     served = served_slots(answering, run.verdict.nodes, away=unresponsive_by_id)
     served_text = served_suffix(served)
@@ -86,11 +86,12 @@ def headline_problem(run: Run, served_text: str = "", *, permanent: bool = False
     limit = duration(run.deadline.seconds)
     elapsed = duration(run.deadline.elapsed)
     served = "" if run.mesh_only else served_text
-    message = f"no progress for {limit}: not {goal}{served}."  # unless a case below applies
     if permanent and not run.deadline.expired:
         message = f"not {goal} after {elapsed}{served}. This will not clear on its own."
     elif run.deadline.bounded:
         message = f"not {goal} within {limit}{served}."
+    else:
+        message = f"no progress for {limit}: not {goal}{served}."
     if not permanent:
         hint = "rerun the same command to resume; use --timeout to allow more time"
     elif run.request.wait:  # also true for `roll`, which always waits and has no --wait
@@ -122,9 +123,11 @@ class Standstill:
         self._run = run
         self._min_handshake_seconds = handshake
         self._idle_clock = Deadline(bounded=False, long_pause=LONG_PAUSE_SECONDS)
-        self._min_idle = _IDLE_SECONDS  # the idle time after which the next investigation is due
-        self._pause = _IDLE_SECONDS  # the pause between investigations while a problem may still clear
-        self._next_check_at = 0.0
+        # An investigation is due once the run has been idle for `_min_idle` seconds, and any pause is over.
+        # There is a pause only after an investigation has shown that a problem may still clear.
+        self._min_idle = _IDLE_SECONDS
+        self._pause_seconds = _IDLE_SECONDS
+        self._pause_end = 0.0
 
     async def check(self, progress: tuple[float, ...]) -> None:
         """Raise OutOfTime once all remaining problems need the user to fix them.
@@ -139,7 +142,7 @@ class Standstill:
             self._min_idle = _IDLE_SECONDS
         if self._run.request.wait:
             return
-        if idle < self._min_idle or now() < self._next_check_at:
+        if idle < self._min_idle or now() < self._pause_end:
             return
         problems = await not_ready_reasons(self._run)
         meet_retry = self._run.boost.handshake_seconds(self._min_handshake_seconds)
@@ -152,5 +155,5 @@ class Standstill:
         if may_still_clear:
             self._idle_clock.note_progress()  # restarts the idle time
             # Back off, so that the queries do not hold up a long sync.
-            self._pause = min(self._pause * _BACKOFF_FACTOR, _MAX_PAUSE_SECONDS)
-            self._next_check_at = now() + self._pause
+            self._pause_seconds = min(self._pause_seconds * _BACKOFF_FACTOR, _MAX_PAUSE_SECONDS)
+            self._pause_end = now() + self._pause_seconds

@@ -33,7 +33,7 @@ class PartialFile:
         """Append to the file."""
         with _explain_write_errors(self.path):
             self._stream.write(data)
-        missing_header_bytes = RDB_HEADER_BYTES - len(self.header)
+        missing_header_bytes = RDB_HEADER_BYTES - len(self.header)  # 0 once the header is complete
         self.header += data[:missing_header_bytes]
         self.sha256.update(data)
         self.size += len(data)
@@ -96,8 +96,8 @@ class NewBackup:
         if paths and not are_leftovers:
             has_backup = (self.directory / MANIFEST_FILE) in paths
             raise self._exists_error("already contains a backup" if has_backup else "is not empty")
-        for path in paths:
-            path.unlink()
+        for leftover in paths:
+            leftover.unlink()
 
     def _exists_error(self, state: str) -> Refused:
         hint = "choose a new or empty directory"

@@ -106,6 +106,7 @@ class Snapshot:
         # If a replica cannot run a command from its primary, it logs the error and continues. Its values may
         # then differ even though the key counts match, so do not use such a replica.
         skipped_writes = to_int(replica.info.get("unexpected_error_replies", ""))
+        # Compare the counts even then, because that also warns about a replica that lacks keys.
         same_count = await check_replica_keys(session, primary, replica)
         if skipped_writes or not same_count:
             return False
@@ -134,9 +135,10 @@ class Snapshot:
                 await _send_replconf(connection, sender)
                 self._waiting_since = now()
                 offset = await connection.psync()
+                # Accept the file only if it has all the writes that the primary had at the first look.
                 if offset >= to_int(self._primary.info["master_repl_offset"]):
                     await self._count_saved_keys()
-                    await self._save(connection)
+                    await self._download(connection)
                     return
             # The offered file lacks the latest writes. Without repl-diskless-sync, a node offers a file that
             # it is already writing for another reader, so wait for that save to finish and try again.
@@ -151,7 +153,7 @@ class Snapshot:
         [reply] = await self._session.fleet.ask(self.sender.name, INFO_PERSISTENCE)
         return parse_fields(reply)
 
-    async def _save(self, connection: RawConnection) -> None:
+    async def _download(self, connection: RawConnection) -> None:
         self.forked.set()
         self._waiting_since = now()
         file = self._file
@@ -172,6 +174,7 @@ class Snapshot:
 
         The save is either the one for this file, or an earlier save that has to finish first.
         """
+        # Read these two before the query, because the transfer may change them while this waits.
         since = self._waiting_since
         forked = self.forked.is_set()
         with suppress(NodeFailed):  # a node that stays silent makes no progress
@@ -254,15 +257,18 @@ async def report_progress(session: Session, snapshots: Sequence[Snapshot]) -> No
 
 def _describe_activity(waiting: Sequence[Snapshot], running: Sequence[Snapshot]) -> str:
     """Return what a backup is waiting for. The senders of `waiting` have not forked yet."""
-    awaited = waiting or running
-    names = join_few([snapshot.sender.name for snapshot in awaited])
     if not waiting:
+        names = join_few([snapshot.sender.name for snapshot in running])
         sending = any(snapshot.size for snapshot in running)
         return f"receiving from {names}" if sending else f"waiting for {names} to finish saving"
+    names = join_few([snapshot.sender.name for snapshot in waiting])
     delay = max(snapshot.sync_delay for snapshot in waiting)
-    reason = f" (repl-diskless-sync-delay is {delay} s)" if delay else ""
     if delay <= HOLD_MIN_SECONDS and any(snapshot.saving for snapshot in waiting):
         reason = " (another save or an AOF rewrite has to finish first)"
+    elif delay:
+        reason = f" (repl-diskless-sync-delay is {delay} s)"
+    else:
+        reason = ""
     return f"waiting for {names} to start sending{reason}"
 
 
@@ -278,8 +284,8 @@ def check_backlog(session: Session, primary: View, reason: str) -> None:
     if has_backlog(primary) or used + growth <= limit:
         return
     evicts = primary.info.get("maxmemory_policy") != "noeviction"
-    message = f"after {reason}, {primary.name} keeps a replication backlog of up to {megabytes(growth)}. "
     consequence = "evict keys" if evicts else "reject writes"
+    message = f"after {reason}, {primary.name} keeps a replication backlog of up to {megabytes(growth)}. "
     message += f"That does not fit in its maxmemory, so it may {consequence}."
     hint = "raise its maxmemory or lower its repl-backlog-size"
     problem = warning("backlog-too-big", message, primary.name, hint=hint)

@@ -182,6 +182,7 @@ class Comparison:
             await self._target.keys.for_each_batch(delete, self._max_keys)
 
     async def _compare_source_keys(self, batch: Batch) -> None:
+        # Add to the total only after the `await`, because other batches add to it at the same time.
         compared = await self._compare(batch.database, batch.keys)
         self.compared += compared
         self._listed_keys += len(batch.keys)
@@ -215,7 +216,7 @@ class Comparison:
             target = _Reader(self._target, database, self._stack)
             readers = _Readers(source=source, target=target)
         yield readers
-        idle.append(readers)
+        idle.append(readers)  # skipped after an error, so such a pair is never lent again
 
     async def _compare(self, database: int, keys: Sequence[bytes]) -> int:
         """Record the differences, and return how many of the keys were stable enough to compare."""
@@ -264,7 +265,7 @@ async def _find_differences(readers: _Readers, sizes: dict[bytes, int]) -> dict[
     source_ttls, target_ttls = await asyncio.gather(*(reader.per_key("PTTL", keys) for reader in readers))
     elapsed_ms = int(1000 * (now() - start))
     tolerance = _TOLERANCE_MS + elapsed_ms
-    field_ttls = (readers.source.has_field_ttls, readers.target.has_field_ttls)
+    supports_field_ttls = (readers.source.has_field_ttls, readers.target.has_field_ttls)
     differing = {}
     small = []
     # The keys to check by value. Each has two flags, for the source and the target, that say whether the
@@ -278,21 +279,23 @@ async def _find_differences(readers: _Readers, sizes: dict[bytes, int]) -> dict[
             holder = readers.target if source_ttl == MISSING else readers.source
             # A key that exists on only one side may be a hash whose fields have all expired, so check it.
             if difference and holder.has_field_ttls:
-                unsettled[key] = field_ttls
-                continue
-        elif sizes[key] <= PIECE_BYTES:
+                unsettled[key] = supports_field_ttls
+            elif difference:
+                differing[key] = difference
+            continue
+        if difference:
+            differing[key] = difference  # if the values differ too, that replaces this entry below
+        if sizes[key] <= PIECE_BYTES:
             small.append(key)
         else:  # check a big key by value, because its DUMP would block the server
-            unsettled[key] = field_ttls
-        if difference:
-            differing[key] = difference
+            unsettled[key] = supports_field_ttls
     source_dumps, target_dumps = await asyncio.gather(*(reader.per_key("DUMP", small) for reader in readers))
     for key, source_dump, target_dump in zip(small, source_dumps, target_dumps, strict=True):
         if not differences.same_dump(source_dump, target_dump):
             unsettled[key] = (_has_field_ttls(source_dump), _has_field_ttls(target_dump))
     checks = {}
-    for key, field_ttls_of_key in unsettled.items():
-        facts = Key(name=key, size=sizes[key], tolerance=tolerance, field_ttls=field_ttls_of_key)
+    for key, field_ttls in unsettled.items():
+        facts = Key(name=key, size=sizes[key], tolerance=tolerance, field_ttls=field_ttls)
         checks[key] = differences.check_value(facts)
     differing |= await _run_checks(readers, checks)
     return differing

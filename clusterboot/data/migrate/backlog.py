@@ -97,9 +97,10 @@ class Backlog:
             raise Obstacle(name, self._database)
         self.writes += 1
         keys = words[positions.keys]
-        named_keys = keys
-        has_one_fixed_key = len(keys) == 1 and not positions.movable
-        if not has_one_fixed_key:
+        if len(keys) == 1 and not positions.movable:
+            named_keys = keys
+        else:
+            # Such a command may also name keys that it only reads. `keys` is for the keys that it may change.
             keys = writes.changed_keys(name, words, positions)
             named_keys = writes.named_keys(name, words, positions)
             self._count_cross_slot(name.decode(), named_keys)
@@ -131,9 +132,8 @@ class Backlog:
     def _end_transaction(self) -> None:
         commands = self._transaction or []
         self._transaction = None
-        has_several_writes = len(commands) >= 2
-        if not has_several_writes:
-            return
+        if len(commands) < 2:
+            return  # `add` has already checked the slots of a single write
         named_keys: list[bytes] = []
         for name, keys in commands:
             # Ignore deletions. If keys expire during a single command, the server also wraps their deletions
@@ -179,6 +179,7 @@ class Backlog:
                     return
             self._replay(words, source, target, length_command=b"LLEN")
         elif key == source and source != target:
+            # For the source list alone, the move is just a pop.
             self._replay(writes.pop_of(words), key, length_command=b"LLEN")
         elif same_slot:
             # Link the two lists, so that they are copied together and then both replayed. The command does
@@ -263,7 +264,8 @@ class Backlog:
                 del self.waiting[key]
                 changed.add(key)
         groups = self._take_groups(changed)
-        # These keys get a plain copy. Its replication offset is unknown, so they can no longer be replayed.
+        # The keys that `_take_groups` has left in `changed` get a plain copy. The replication offset of such
+        # a copy is unknown, so these keys can no longer be replayed.
         for key in self.replayed.keys() & changed:
             del self.replayed[key]
         replays = self._replays

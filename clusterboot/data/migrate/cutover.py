@@ -59,17 +59,17 @@ class Cutover:
         self._target = target
         self._commands = commands
         self._fence = fence
-        # These two hold the latest views of each side's members. A member is never removed from `_sources`,
-        # because a promoted replica is no longer listed by its old primary and would otherwise be missed.
-        self._sources = source.views
-        self._targets = target.views
+        # A member is never removed from `_latest_source_views`, because a promoted replica is no longer
+        # listed by its old primary and would otherwise be missed.
+        self._latest_source_views = source.views
+        self._latest_target_views = target.views
         self._flushes_at_start: dict[str, int] = {}
 
     async def check_source(self, *, attached: bool) -> list[refusals.SourceNode]:
         """Return the source's nodes. Raises if they cannot be followed or fenced."""
         session = self._source.session
-        views = await with_fence_settings(session, self._sources)
-        self._sources = views
+        views = await with_fence_settings(session, self._latest_source_views)
+        self._latest_source_views = views
         fenced = [name for name, view in views.items() if is_fenced(view)]
         if fenced:
             raise_problems([fenced_problem(fenced)])
@@ -80,12 +80,12 @@ class Cutover:
     @property
     def target_views(self) -> Views:
         """The target's members at the last check."""
-        return self._targets
+        return self._latest_target_views
 
     @property
     def target_keys(self) -> int:
         """How many keys the target had at the last check."""
-        return sum(view.key_count for view in slot_owners(self._targets))
+        return sum(view.key_count for view in slot_owners(self._latest_target_views))
 
     async def begin(self) -> None:
         """Record how often the target's primaries have been flushed. Call this before the first write."""
@@ -133,11 +133,12 @@ class Cutover:
     async def _read_all(self) -> None:
         """Read all members of both sides. Raises if any has changed."""
         sources, targets = await asyncio.gather(
-            read_roles(self._source.session, self._sources), read_roles(self._target.session, self._targets)
+            read_roles(self._source.session, self._latest_source_views),
+            read_roles(self._target.session, self._latest_target_views),
         )
         self._refuse_changes(sources, targets)
-        self._sources = sources
-        self._targets = targets
+        self._latest_source_views = sources
+        self._latest_target_views = targets
 
     async def check_members(self) -> None:
         """Raise unless all members of both sides answer. The target must also be in sync and writable."""
@@ -146,8 +147,8 @@ class Cutover:
             """Update the views of both sides, and return a problem for each member that is away."""
             sources, source_away = await self._source.keys.members()
             targets, target_away = await self._target.keys.members()
-            self._sources = self._sources.with_views(sources)
-            self._targets = targets
+            self._latest_source_views = self._latest_source_views.with_views(sources)
+            self._latest_target_views = targets
             self._refuse_changes(sources, targets)
             problems = [refusals.unreached_problem(problem, is_source=True) for problem in source_away]
             problems += [refusals.unreached_problem(problem, is_source=False) for problem in target_away]
@@ -158,18 +159,21 @@ class Cutover:
         still_unreached = await poll_while(refresh_members, _MEMBER_SECONDS, pause=_WATCH_SECONDS)
         raise_problems(still_unreached)
         await self._read_all()
-        raise_problems(unwritable_problems(self._targets))
-        raise_problems(full_problem(name) for name, view in self._targets.items() if is_full(view))
+        raise_problems(unwritable_problems(self._latest_target_views))
+        raise_problems(
+            full_problem(name) for name, view in self._latest_target_views.items() if is_full(view)
+        )
         await self._wait_for_replicas(_MEMBER_SECONDS)
-        await confirm_replicas(self._session, self._target.views, self._targets)  # only for its warnings
-        await self.check_source(attached=True)  # only for its refusals
+        # The first call is only for its warnings, and the second only for its refusals.
+        await confirm_replicas(self._session, self._target.views, self._latest_target_views)
+        await self.check_source(attached=True)
 
     async def _wait_for_replicas(self, seconds: float) -> None:
         """Raise NodeFailed unless the target's replicas catch up within `seconds`.
 
         A replica has caught up once it has all the writes that its primary had at the last read.
         """
-        views = self._targets
+        views = self._latest_target_views
         behind = []
 
         async def record_if_behind(owner: View, replica: View) -> None:
@@ -200,28 +204,24 @@ class Cutover:
                 await asyncio.sleep(delay)
                 await self.check_members()
             await following.catch_up(max_pause)
-            start = now()
+            paused_at = now()
             try:
                 with self._source.session.rewording_errors():
                     await pause_writes(self._source.session.fleet, self._source_owner_names, max_pause)
                 await following.collect()
                 # A huge key may have changed just before the pause.
                 slow_keys = following.slow_keys()
-                slow_keys_seconds = sum(slow_keys.values())
-                round_limit = ROUND_SHARE * max_pause
-                if slow_keys_seconds <= round_limit:
-                    await following.apply(paused=True)
-                    paused_for = now() - start
-                    two_rounds_limit = 2 * ROUND_SHARE * max_pause
-                    if paused_for <= two_rounds_limit:  # at least half of the pause is left
-                        await self._fence_and_finish(following, max_pause + _FENCED_SECONDS)
-                        return now() - start
+                in_time = await _apply_in_time(following, slow_keys, paused_at, max_pause)
+                if in_time:
+                    await self._fence_and_finish(following, max_pause + _FENCED_SECONDS)
+                    return now() - paused_at
             except BaseException:
                 # Run `_give_back` as a separate task, so that it finishes even if the run is canceled.
                 giving_back = asyncio.ensure_future(self._give_back())
                 await finish_tasks([giving_back], _LIFT_SECONDS)
                 raise
-            last_pause_seconds = now() - start
+            # This pause is too short for the remaining work, so end it and try again.
+            last_pause_seconds = now() - paused_at
             await self.resume_writes()
         raise OutOfTime(slow_round_problem(last_pause_seconds, slow_keys, max_pause))
 
@@ -242,8 +242,8 @@ class Cutover:
         try:
             async with asyncio.timeout(seconds):
                 with self._source.session.rewording_errors():
-                    await self._fence.put_up(self._sources)
-                owners = self._sources.only(self._source_owner_names)
+                    await self._fence.put_up(self._latest_source_views)
+                owners = self._latest_source_views.only(self._source_owner_names)
                 owners_at_fence = await read_roles(self._source.session, owners)
                 await following.collect()
                 await following.apply(paused=True)
@@ -257,7 +257,7 @@ class Cutover:
     async def _prove(self, owners_at_fence: Views) -> None:
         """Raise unless the target and its replicas have all writes, and the source is still fenced."""
         await self._read_all()
-        for view in self._sources.values():
+        for view in self._latest_source_views.values():
             # INFO has this field only while the fence's setting, min-replicas-to-write, is in effect.
             if "min_slaves_good_slaves" not in view.info:
                 message = f"in the source, {view.name} lost its fence during the migration."
@@ -268,9 +268,25 @@ class Cutover:
             raise NodeFailed(refusals.differing_problem(f"in the target, {flushed[0]} was flushed."))
         problem = refusals.count_problem(
             source_before=slot_owners(owners_at_fence),
-            source_after=slot_owners(self._sources),
-            target=slot_owners(self._targets),
+            source_after=slot_owners(self._latest_source_views),
+            target=slot_owners(self._latest_target_views),
             unserved=self._source.keys.skipped + self._target.keys.skipped,
         )
         raise_problems([problem])  # does nothing if `problem` is None
         await self._wait_for_replicas(_FENCED_SECONDS / 2)
+
+
+async def _apply_in_time(
+    following: Following, slow_keys: dict[bytes, float], paused_at: float, max_pause: float
+) -> bool:
+    """Apply the changes during a pause, and return whether enough of the pause is left for the fence.
+
+    If the `slow_keys` alone would take longer than a round may, this applies nothing and returns False.
+    """
+    round_limit = ROUND_SHARE * max_pause
+    slow_keys_fit = sum(slow_keys.values()) <= round_limit
+    if not slow_keys_fit:
+        return False
+    await following.apply(paused=True)
+    paused_for = now() - paused_at
+    return paused_for <= 2 * round_limit  # the pause so far may have taken twice a round's limit
