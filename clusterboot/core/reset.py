@@ -77,12 +77,13 @@ async def reset(
                 other_run = await find_other_run(fleet, look.views)
             if other_run is None:  # an active run would still be using the lowered settings
                 boost.adopt_lowered(look.views)
+            # Unlike `look.views`, this raises NodeFailed if a node is away.
             views = look.all_views
             await _check_reset(topology, fleet, views, other_run, flush=flush)
             if not confirmed:
                 return _count_keys(views)
             report(Phase("down", count_of(len(names), "node")))
-            disks: list[Persistence] = []
+            disks: list[Persistence] = []  # without `flush`, this stays empty, and so does `flushes`
             if flush:
                 disks = await asyncio.gather(*(read_persistence(fleet, view) for view in views.values()))
             flushes = {disk.view.name: _flush_commands(disk) for disk in disks}
@@ -109,6 +110,7 @@ async def _check_reset(
     topology: Topology, fleet: Asker, views: Views, other_run: Problem | None, *, flush: bool
 ) -> None:
     """Raise all problems that block a reset. `other_run` is a refusal if another run is active, else None."""
+    # Of the preflight refusals, only those about members outside the topology block a reset.
     refusals = preflight.node_refusals(topology, views)
     problems = [
         problem.with_hint(_RETIRE_HINT) for problem in refusals if problem.kind is Kind.UNLISTED_MEMBER
@@ -137,7 +139,7 @@ async def _check_reset(
 def _nodes_of_empty_groups(views: Views) -> list[str]:
     """Return the nodes whose whole group has no keys. A group consists of nodes that know each other."""
     nodes = []
-    for group in connected_groups(views, connected=False):
+    for group in connected_groups(views, connected=False):  # whether or not their links are up
         if not any(views[name].key_count for name in group):
             nodes += group
     return nodes

@@ -117,6 +117,7 @@ class Forecast(NamedTuple):
         """Whether any node joins, leaves, or gets another role or primary."""
         if self.before.keys() != self.after.keys():
             return True
+        # Only a replica has a `primary`, so this also detects a change of role.
         return any(self.before[name].primary != place.primary for name, place in self.after.items())
 
 
@@ -140,8 +141,8 @@ class UpResult(NamedTuple):
     `given_up` repeats the `warnings` that say which redundancy the run gives up.
 
     In a dry run, `planned_moves` is what would move, and `open_slots` counts the open slots that would be
-    finished first. A dry run also has a `forecast`, unless it is only for a mesh. In that case, `joined`
-    counts the nodes that are already members.
+    finished first. A dry run for a mesh alone has `joined`, which counts the nodes that are already members.
+    Any other dry run has a `forecast`.
     """
 
     topology: Topology
@@ -211,7 +212,7 @@ class StatusResult(NamedTuple):
     @property
     def exit(self) -> Exit:
         """The exit status: 0 when Ready, 5 if a node is unusable, otherwise 4."""
-        if self.verdict.ready:
+        if self.verdict.ready:  # unlike `self.ready`, this includes a full mesh if that was the goal
             return Exit.DONE
         has_unusable_node = any(reason.exit is Exit.NODE for reason in self.verdict.reasons)
         return Exit.NODE if has_unusable_node else Exit.NOT_READY

@@ -190,8 +190,8 @@ def connected_groups(views: Views, *, connected: bool = True) -> list[list[str]]
     unknown nodes (cluster_legacy.c, clusterProcessPacket). A node in handshake is listed under a random ID,
     so a handshake never joins two groups.
 
-    If `connected` is true, at least one of the two nodes must also have a link to the other. Nodes that have
-    all restarted at new addresses still list each other, but they need a MEET.
+    `connected` says whether links count. If it is true, at least one of the two nodes must also have a link
+    to the other. Nodes that have all restarted at new addresses still list each other, but they need a MEET.
     """
     bit_by_id = {view.id: 1 << index for index, view in enumerate(views.values())}
     listed = []
@@ -205,10 +205,10 @@ def connected_groups(views: Views, *, connected: bool = True) -> list[list[str]]
                 broken_mask |= bit_by_id.get(peer.id, 0)
         listed.append(listed_mask)
         linked.append(listed_mask & ~broken_mask)
-    names = list(views)
     if not connected:
         linked = listed  # treat every listed node as linked
     groups = mutual_groups(listed, linked)
+    names = list(views)
     return [list(names_in(group, names)) for group in groups]
 
 
@@ -359,15 +359,16 @@ def _epoch_steps(target: Placement, views: Views | None) -> Iterable[SetEpoch]:
     is_serving = any(view.state_ok and view.me.slots for view in views.values())
     used_epochs = {view.me.epoch for view in views.values()}
     epoch_by_name = _outranking_epochs(views)
-    epoch = 0
     replicas = [name for name, place in target.places.items() if place.role != "primary"]
     primaries = [name for name, place in target.places.items() if place.role == "primary"]
+    epoch = 0
     for name in replicas + primaries:
         place = target.places[name]
         is_founding_replica = place.role == "replica" and not is_serving
-        if not place.slots and not is_founding_replica:
+        needs_epoch = bool(place.slots) or is_founding_replica
+        if not needs_epoch:
             continue
-        epoch += 1
+        epoch += 1  # the node uses up a number even if it is too late to set its epoch
         view = views.get(name)
         if view is not None:
             knows_others = len(view.peers) > 1
@@ -396,6 +397,6 @@ def _outranking_epochs(views: Views) -> dict[str, int]:
     highest = max(peer.epoch for peer in views.lines)
     epoch_by_name = {}
     for epoch, name in enumerate(alone_with_keys, start=highest + 1):
-        if views[name].me.epoch == 0:
+        if views[name].me.epoch == 0:  # a node that already has an epoch leaves its number unused
             epoch_by_name[name] = epoch
     return epoch_by_name

@@ -91,13 +91,13 @@ def _recovery_remedies(stopped: Sequence[AwayNode], views: Views, *, has_retire:
     copy_reason = None
     if former:
         copy_reason = last_copy_reason([node.id for node in former], views)
-    first = _first_to_come_back(stopped, former=former)
-    remedy = _next_remedy(first, stopped=stopped, views=views)
-    if remedy is None:  # `first` has only former primaries, and no other step has to precede theirs
-        remedy = _former_primary_remedy(first, copy_reason, views, has_retire=has_retire)
-    remedies = {node.name: remedy for node in first}
-    later = [node for node in stopped if node not in first]
-    for node in later:
+    due_now = _first_to_come_back(stopped, former=former)
+    remedy = _next_remedy(due_now, stopped=stopped, views=views)
+    if remedy is None:  # only former primaries are due, and no other step has to precede theirs
+        remedy = _former_primary_remedy(due_now, copy_reason, views, has_retire=has_retire)
+    remedies = {node.name: remedy for node in due_now}
+    due_later = [node for node in stopped if node not in due_now]
+    for node in due_later:
         hint = "leave it alone for now, and follow the steps above first"
         if copy_reason and node in former:
             hint = f"{_copy_disk_step([node], copy_reason)}. Then {hint}"
@@ -124,6 +124,7 @@ def with_status_first_hint(problem: Problem, views: Views, *, writes_keys: bool 
     stopped = problem.cause in stopped_causes and problem.node in views
     advised = problem.server_steps or problem.urgency is Urgency.SERVER_STEP
     replicated = any(view.me.is_replica and (view.key_count or writes_keys) for view in views.values())
+    # Replace the hint only for a stopped member that has no steps yet, and only if replicas may have keys.
     if not (stopped and replicated) or advised:
         return problem
     hint = "do not start it yet: if its data is older, it would overwrite newer keys. For the next step, run:"
@@ -143,7 +144,10 @@ def _with_remedy(node: AwayNode, remedy: Remedy, views: Views) -> Problem:
 
 
 def _consequence(node: AwayNode, views: Views) -> str:
-    """Return the end of the message about a lost primary. It says where the keys are, or is empty."""
+    """Return the end of the message about a lost primary. It says where the keys are, or is empty.
+
+    The text takes the place of the message's final period, so it starts with its own punctuation.
+    """
     primary = next((primary for primary in find_lost_primaries(views) if primary.id == node.id), None)
     if primary is None or not node.maybe_stopped:
         return ""
@@ -184,12 +188,12 @@ def _next_remedy(nodes: Sequence[AwayNode], stopped: Sequence[AwayNode], views: 
     """
     if all(node.is_outdated(views) and node.maybe_stopped for node in stopped):
         return _start_remedy(nodes, views, held=False)
-    all_former = all(node.was_replaced(views) and not node.standalone for node in nodes)
     if wait_remedy := _await_failover_remedy(nodes, views):
         return wait_remedy
+    all_former = all(node.was_replaced(views) and not node.standalone for node in nodes)
+    may_skip_hold = all_former and all(node.down for node in nodes)
     unheld = held_syncs.unheld_nodes(views.values())
-    former_and_down = all_former and all(node.down for node in nodes)
-    if unheld and not former_and_down:
+    if unheld and not may_skip_hold:
         return held_syncs.hold_remedy(unheld, HOLD_BEFORE_START_HINT)
     stranded: list[str] = []
     for node in nodes:
@@ -225,10 +229,11 @@ def _await_failover_remedy(nodes: Sequence[AwayNode], views: Views) -> Remedy | 
     if all(_is_past_waiting(primary, successor, failover_seconds, views) for primary, successor in pairs):
         return None
     names = join_words([view.name for view in successors])
-    how_long = f"up to {duration(failover_seconds)} for {names} to take over, then {RERUN_STATUS}"
+    how_long = f"up to {duration(failover_seconds)} for {names} to take over"
     if all(node.paused for node in nodes):
-        return {"server_steps": resume_step([node.name for node in nodes]), "hint": f"wait {how_long}"}
-    return {"hint": f"do not start any server yet. Wait {how_long}"}
+        resume = resume_step([node.name for node in nodes])
+        return {"server_steps": resume, "hint": f"wait {how_long}, then {RERUN_STATUS}"}
+    return {"hint": f"do not start any server yet. Wait {how_long}, then {RERUN_STATUS}"}
 
 
 def _is_past_waiting(primary: LostPrimary, successor: View, failover_seconds: float, views: Views) -> bool:
@@ -255,11 +260,14 @@ def _steps_if_running(nodes: Sequence[AwayNode], views: Views) -> str:
 
 
 def _start_remedy(nodes: Sequence[AwayNode], views: Views, *, held: bool = True) -> Remedy:
-    """Return the steps to start members with their nodes.conf, or to replace members whose data is lost."""
+    """Return the steps to start members with their nodes.conf, or to replace members whose data is lost.
+
+    `held` means that the servers must start with their full syncs on hold.
+    """
     names = [node.name for node in nodes]
     steps = [_steps_if_running(nodes, views)]
-    # `config` is empty for a node that rejects CONFIG.
-    if held and not all(view.config for view in views.values()):
+    some_reject_config = any(not view.config for view in views.values())
+    if held and some_reject_config:
         steps.append(
             "back up the data directories first, because some nodes reject CONFIG and cannot hold full syncs"
         )
@@ -304,10 +312,9 @@ def _former_primary_remedy(
                 replicas.append(view.name)
     if replicas:
         lines = [line for node in nodes for line in node.lines]
-        if any("fail" not in line.flags for line in lines):
-            hint = f"leave it stopped while a replica still connects to its address, and {RERUN_STATUS}"
-            return {"hint": hint}
-        return held_syncs.detach_remedy(replicas, views)
+        if all("fail" in line.flags for line in lines):
+            return held_syncs.detach_remedy(replicas, views)
+        return {"hint": f"leave it stopped while a replica still connects to its address, and {RERUN_STATUS}"}
     start = f"start {join_words(names)} with {inflect('its', names)} data"
     server_steps = join_steps(
         _copy_disk_step(nodes, copy_reason),

@@ -89,10 +89,12 @@ def start_held_step(names: Sequence[str], views: Iterable[View], *extra_options:
     """Return the step that starts servers with full syncs on hold; `views` supply the server version."""
     majors = {view.version.major for view in views}
     options = [f"--{setting} {value}" for setting, value in _HOLD_SETTINGS.items()]
-    # Redis 6.2 refuses to start with the last option. If no node answers, the version is unknown.
-    remark = "" if majors else " (on Redis 6.2, omit the last one)"
+    remark = ""
+    # Redis 6.2 refuses to start with the last option.
     if 6 in majors:
         options = options[:_SETTINGS_IN_REDIS_6]
+    elif not majors:  # no node answers, so the version is unknown
+        remark = " (on Redis 6.2, omit the last one)"
     all_options = " ".join([*extra_options, *options])
     return (
         f"start {join_words(names)} with {inflect('its', names)} data and these extra options{remark}, which "
@@ -122,11 +124,11 @@ def repair_network_steps(names: Sequence[str], views: Views) -> str:
 def save_and_stop_step(names: Sequence[str], views: Iterable[View]) -> str:
     """Return the step that saves the servers' data to disk and stops them."""
     pronoun = it_or_them(names)
-    note = (
-        f"if systemd or Kubernetes would restart {pronoun}, run SAVE and stop {pronoun} through that system"
-    )
     command = call_line(names, shutdown_command(views))
-    return f"save and stop {join_words(names)} ({note} instead):\n  {command}"
+    return (
+        f"save and stop {join_words(names)} (if systemd or Kubernetes would restart {pronoun}, "
+        f"run SAVE and stop {pronoun} through that system instead):\n  {command}"
+    )
 
 
 def delete_nodes_conf_step(names: Sequence[str]) -> str:
@@ -199,14 +201,14 @@ def blocking_hold_problems(views: Views) -> Iterator[Problem]:
 
 def reasons_to_hold(views: Views) -> Iterator[str]:
     """Yield the reasons why a full sync could still delete a key."""
-    waiting = waiting_replicas(views)
+    waiting_by_source = waiting_replicas(views)
     for name, view in views.items():
-        replicas = waiting.get(name, [])
-        for replica in replicas:
+        waiting = waiting_by_source.get(name, [])
+        for replica in waiting:
             if not _may_sync(replica, source=view):
                 yield f"{replica.name} may have newer data than {name}"
         in_sync = [other for other in views.values() if other.me.primary_id == view.id and other.in_sync]
-        known_count = len(replicas) + len(in_sync)
+        known_count = len(waiting) + len(in_sync)
         connected_count = to_int(view.info.get("connected_slaves", ""))
         if has_hold_delay(view) and connected_count > known_count:
             yield f"a server outside the topology is waiting to sync from {name} (INFO replication)"

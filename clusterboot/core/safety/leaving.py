@@ -97,12 +97,12 @@ def find_leaving(
     answering = views.with_views(retiring)
     backed_up = nodes_from_backups(answering)
     for entry in topology.retire:
-        view = retiring.get(entry.name)
+        view_at_address = retiring.get(entry.name)
         node_id = entry.id or ""  # an entry that is only an address has no ID unless its server answers
         own_view = None  # stays None if the server at the entry's address has a different ID
-        if view is not None and (entry.id is None or entry.id == view.id):
-            node_id = view.id
-            own_view = view
+        if view_at_address is not None and entry.id in (None, view_at_address.id):
+            node_id = view_at_address.id
+            own_view = view_at_address
         if node_id in views.name_by_id:
             refusals.append(_both_lists_refusal(entry, views.name_by_id[node_id]))
             continue
@@ -113,7 +113,7 @@ def find_leaving(
             if own_view.me.slots:
                 warnings.append(_other_cluster_warning(entry, views))
         # The member itself did not answer. If a server did answer at its address, it may be a replacement.
-        ip = addresses.get(entry.name) if view is None else view.ip
+        ip = addresses.get(entry.name) if view_at_address is None else view_at_address.ip
         lines_by_id = _lines_by_id(entry, members, ip)
         failure = away.get(entry.name)
         if not lines_by_id and failure is not None and _may_be_mistyped(failure, members):
@@ -180,13 +180,13 @@ def _member_views(views: Views, retiring: Views) -> Views:
     owner of slots. Then the whole current cluster is retiring, and the new nodes have not met it yet. In that
     case, the views of those retiring nodes are returned.
     """
-    serving = set()
+    retiring_that_know_an_owner = set()
     for name, view in retiring.items():
         if any(peer.slots for peer in view.peers):
-            serving.add(name)
-    joined = any(peer.slots for peer in views.lines)
-    if serving and not joined:
-        return retiring.only(serving)
+            retiring_that_know_an_owner.add(name)
+    staying_know_an_owner = any(peer.slots for peer in views.lines)
+    if retiring_that_know_an_owner and not staying_know_an_owner:
+        return retiring.only(retiring_that_know_an_owner)
     return views
 
 
@@ -201,15 +201,13 @@ def _flag_orphans(leavers: Sequence[Leaver], views: Views, retiring: Views) -> I
     member_by_id = {view.id: view for view in views.values()}
     member_by_id |= {leaver.id: retiring[leaver.name] for leaver in leavers if leaver.alive}
     for leaver in leavers:
-        alive = leaver.alive
-        if alive and leaver.replica:
+        if leaver.alive and leaver.replica:
             view = retiring[leaver.name]
             primary = member_by_id.get(view.me.primary_id or "")
-            if primary is None:
-                alive = False
-            else:
-                alive = view.in_sync or can_replicate(primary, view)
-        yield leaver._replace(alive=alive)
+            can_sync = primary is not None and (view.in_sync or can_replicate(primary, view))
+            yield leaver._replace(alive=can_sync)
+        else:
+            yield leaver
 
 
 def retiring_nodes(topology: Topology, views: Views) -> Iterator[Node]:
@@ -352,14 +350,16 @@ def _lost_slots_refusals(name: str, node_id: str, lines: dict[str, Peer], views:
     # If the lost node still has a replica, the remedy gives the slots to that replica, even if it lacks keys.
     heir = next((view.name for view in views.values() if view.me.primary_id == node_id), None)
     steps = f"if you can start {name} with its data, list it under 'nodes' instead, and stop here"
+    # Unlike `heir`, this replica is fit to take over: `successor_of` skips replicas that lack the data.
     if replica := successor_of(node_id, views):
         keys_note = f"Its replica {replica.name} has their keys and will take over automatically"
         remedy: Remedy = {"hint": "rerun the same command in 30 seconds"}
     elif importer := next(importers, None):
         keys_note = f"{importer} has keys in these slots, but maybe not all of them"
-        hint = f"assign these slots to {importer}, giving up any keys that it lacks:"
         if heir:
             hint = f"assign these slots to the replica {heir}, giving up any keys that {importer} lacks:"
+        else:
+            hint = f"assign these slots to {importer}, giving up any keys that it lacks:"
         remedy = give_up_keys_remedy(node_id, views, hint)
     elif promoted and not heir:
         # The lost node's replica may have taken over without these slots. That happens if a SETSLOT NODE gave
@@ -368,7 +368,7 @@ def _lost_slots_refusals(name: str, node_id: str, lines: dict[str, Peer], views:
         hint = "assign the slots to the node that has their keys, giving up any that it lacks:"
         remedy = give_up_keys_remedy(node_id, views, hint)
     else:
-        if promoted:
+        if promoted and heir:
             keys_note = f"Its replica {heir} lacks their keys"
         else:
             keys_note = "No surviving node has their keys"
@@ -376,8 +376,12 @@ def _lost_slots_refusals(name: str, node_id: str, lines: dict[str, Peer], views:
         steps += f"\n{FROM_BACKUP_STEP}"
     member = name if name == node_id else f"{name} (ID {node_id})"
     message = f"{member} is gone but still owns slots {slots.summary}. {keys_note}."
-    remedy["server_steps"] = None if replica else steps
-    lasting = Lasting.TRANSIENT if replica else Lasting.UNTIL_FIXED
+    if replica:  # the operator only has to wait
+        remedy["server_steps"] = None
+        lasting = Lasting.TRANSIENT
+    else:
+        remedy["server_steps"] = steps
+        lasting = Lasting.UNTIL_FIXED
     reporter = next(iter(lines))
     yield refusal("slots-lost", message, node=reporter, peer=name, lasting=lasting, **remedy)
 

@@ -62,6 +62,7 @@ class _Shard(NamedTuple):
         if not all(view.difference is None or view.difference.covered_by_newest for view in self.at_risk):
             return False
         difference = best.difference or KeyDifference()
+        # Whether the best replica has all of the source's keys, with the same values.
         superset = difference.complete and not (difference.changed or difference.source_only)
         return not source.key_count or superset or is_newer_than(best, source)
 
@@ -143,13 +144,13 @@ def _allow_reads_remedy(replicas: Sequence[View]) -> Remedy:
 
 
 def _is_at_risk(replica: View, source: View) -> bool:
-    difference = replica.difference
     # A replica is safe if the source has all of its writes. Any keys that only the replica has were then
     # deleted on the source later.
     if is_sync_lossless(replica, source):
         return False
     if source.key_count and is_contained_in(replica, source):
         return False
+    difference = replica.difference  # None if the keys were not compared
     if difference is None:
         cluster_down = not (source.state_ok and replica.state_ok)
     else:
@@ -164,7 +165,7 @@ def _is_at_risk(replica: View, source: View) -> bool:
     if difference is None or not source.key_count:
         return has_extra_keys
     has_aof = source.info.get("aof_enabled") == "1"
-    if difference.cluster_down and not is_own_primary and has_aof:
+    if cluster_down and not is_own_primary and has_aof:
         return has_extra_keys
     return True
 
@@ -195,8 +196,10 @@ def promote_remedy(names: Sequence[str], unheld: list[View], advice: str, *, old
 def _promote_best_remedy(shards: Sequence[_Shard]) -> Remedy:
     names = [shard.best.name for shard in shards]
     may_undo_deletions = any(shard.may_undo_deletions for shard in shards)
-    noun = "key or value" if may_undo_deletions else "write"
-    reason = f"no other node has a {noun} that {inflect('it lacks', names)}"
+    if may_undo_deletions:
+        reason = f"no other node has a key or value that {inflect('it lacks', names)}"
+    else:
+        reason = f"no other node has a write that {inflect('it lacks', names)}"
     unconnected_since_start = any(link_down_seconds(shard.best) is None for shard in shards)
     if unconnected_since_start:
         reason += " (you may have to merge keys later, because restarted servers lose their shared history)"
@@ -208,8 +211,8 @@ def _sync_time_phrase(source: View) -> str:
     """Return a phrase for when a server will start a full sync. Only diskless syncs have a delay."""
     if has_syncs_on_hold(source):
         return "once the hold is released"
-    delay = to_int(source.config.get(SYNC_DELAY, ""))
     if source.config.get(DISKLESS_SYNC) == "yes":
+        delay = to_int(source.config.get(SYNC_DELAY, ""))
         return f"within {duration(delay)}"
     return "now"
 
@@ -263,14 +266,14 @@ def _newer_data_problem(shards: Sequence[_Shard], remedy: Remedy) -> Problem:
             replicas.append(replica)
             facts.append(_describe_difference(replica, shard.source))
     source = shards[0].source
-    first = replicas[0]
-    given_away = first.reassigned_keys > 0 and bytes_ahead(first, source) == _NO_SHARED_HISTORY
     message = "; ".join(facts[:_MAX_REPLICAS_DESCRIBED])
     if len(facts) > _MAX_REPLICAS_DESCRIBED:
         more = count_of(len(facts) - _MAX_REPLICAS_DESCRIBED, "more replica")
         message += f"; and {more}"
     whose = "the replica's" if len(replicas) == 1 else "the replicas'"
     message += f". A full sync will overwrite {whose} data {_sync_time_phrase(source)}."
+    first = replicas[0]
+    given_away = first.reassigned_keys > 0 and bytes_ahead(first, source) == _NO_SHARED_HISTORY
     if given_away:
         return key_loss_problem("keys-given-away", message, node=first.name, peer=source.name, **remedy)
     return key_loss_problem("replica-newer", message, node=first.name, peer=source.name, **remedy)
