@@ -75,22 +75,23 @@ async def status(
     With `timed`, this also measures response times, which takes a few more seconds if a node seems slow. With
     `for_clients`, it also warns about problems that only the application would notice.
     """
-    until = now() + seconds
-    wait_until = end_of_waiting(wait, until)
+    until = now() + seconds  # when the nodes must have replied
+    wait_until = end_of_waiting(wait, until)  # when the polling ends
     report(Phase("look", count_of(len(topology.nodes), "node")))
-    deadline = Deadline(bounded=False, long_pause=LONG_PAUSE_SECONDS)
+    # This sets no time limit. It only measures how long the cluster has made no progress.
+    progress = Deadline(bounded=False, long_pause=LONG_PAUSE_SECONDS)
     while True:
         wait_left = max(0.0, wait_until - now())
         look = await look_at(fleet, topology.names, until=until, wait=wait_left, report=report)
         result, views = await _result_of_look(topology, fleet, until, look, recorded or {})
         verdict = result.verdict
-        deadline.note_progress(verdict.links, verdict.ready_count)
+        progress.note_progress(verdict.links, verdict.ready_count)
         give_up_after = seconds_to_confirm_any(verdict.reasons)
         if give_up_after == math.inf:
-            deadline.note_progress()  # every reason may still clear, so this time does not count as idle
+            progress.note_progress()  # every reason may still clear, so this time does not count as idle
         node_failures = (reason for reason in verdict.reasons if reason.exit is Exit.NODE)
         permanent = any(reason.cause not in Cause.MAY_CLEAR for reason in node_failures)
-        stalled = deadline.idle_seconds >= give_up_after
+        stalled = progress.idle_seconds >= give_up_after
         out_of_time = now() + _POLL_SECONDS >= wait_until
         if verdict.ready or permanent or stalled or out_of_time:
             break
@@ -114,6 +115,7 @@ async def _result_of_look(
     away_ids = away_node_ids(topology, look.views, look.away, fleet.ip)
     topology = members.topology  # from here on, the topology includes the retiring members
     views = with_marks(views, recorded)
+    # Every node that is away has an entry, which says whether the node is silent or not listening.
     unresponsive_by_id: dict[str, bool] = {}
     for name, problem in look.away.items():
         node_id = away_ids[name]
@@ -239,22 +241,22 @@ def _soften_attach_refusals(refusals: Iterable[Problem], views: Views) -> Iterat
             yield refusal
             continue
         is_attached = replica.me.primary_id == primary.id
-        if refusal.kind is Kind.CANNOT_SYNC and is_attached:
-            if replica.in_sync:
-                yield refusal._replace(exit=Exit.DONE)
-        else:
+        if refusal.kind is not Kind.CANNOT_SYNC or not is_attached:
             yield refusal
+        elif replica.in_sync:
+            yield refusal._replace(exit=Exit.DONE)  # a warning
 
 
 async def _stranded_key_refusals(fleet: Asker, goal: Goal) -> Iterable[Problem]:
     """Return the refusals that `up` would give for unassigned slots whose keys are on another node."""
-    if any(isinstance(step, AddSlots) for step in goal.plan.steps):
-        holders = [view for view in goal.views.primaries if view.key_count]
-        with suppress(NodeFailed):  # `up` checks again
-            unserved = await unserved_keys.count_unserved_keys(fleet, holders)
-            names = [view.name for view in holders]
-            return await unserved_keys.keys_elsewhere_problems(fleet, goal.plan.steps, names, unserved)
-    return ()
+    if not any(isinstance(step, AddSlots) for step in goal.plan.steps):
+        return ()
+    holders = [view for view in goal.views.primaries if view.key_count]
+    names = [view.name for view in holders]
+    with suppress(NodeFailed):
+        unserved = await unserved_keys.count_unserved_keys(fleet, holders)
+        return await unserved_keys.keys_elsewhere_problems(fleet, goal.plan.steps, names, unserved)
+    return ()  # a node has failed; `up` checks again
 
 
 def _lost_slot_problems(views: Views) -> Iterator[Problem]:

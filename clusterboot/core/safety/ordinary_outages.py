@@ -31,8 +31,8 @@ def ordinary_remedies(nodes: Sequence[AwayNode], views: Views, *, has_retire: bo
     # ordinary failover, which proves that the recovery is over.
     if has_hold:
         all_stopped = len(stopped) == len(nodes)
-        after_failover = former_ids and all_stopped
-        if not after_failover or any(held_syncs.reasons_to_hold(views)):
+        recovery_is_over = former_ids and all_stopped and not any(held_syncs.reasons_to_hold(views))
+        if not recovery_is_over:
             return {}
     if former_ids and last_copy_reason(former_ids, views):
         return {}
@@ -61,8 +61,7 @@ def ordinary_remedies(nodes: Sequence[AwayNode], views: Views, *, has_retire: bo
         return None
 
     groups = group_pairs((rule_for(node), node) for node in stopped)
-    nodes_without_rule = groups.get(None)
-    if nodes_without_rule:
+    if None in groups:  # some node's outage is not an ordinary one
         return {}
     # `rejoin` comes last, because it may replace a node, and that needs all other nodes to be running.
     rules: Sequence[_Rule] = (_start_only_copy, _resume, _check_access, start_or_fix_address, rejoin)
@@ -112,10 +111,10 @@ def new_server_remedy(nodes: Sequence[AwayNode]) -> Remedy:
     which would sync from an empty node once started. So the advice includes a caution about old data.
     """
     if len(nodes) == 1:
-        servers = f"{nodes[0].name}, or fix its address"
+        step = f"start {nodes[0].name}, or fix its address in the topology"
     else:
-        servers = "the servers, or fix their addresses"
-    step = f"start {servers} in the topology. {_old_data_caution(nodes)}"
+        step = "start the servers, or fix their addresses in the topology"
+    step += f". {_old_data_caution(nodes)}"
     if all(node.problem.kind is Kind.SPAWNABLE for node in nodes):
         step += f". For new, empty test servers, run '{UP} --spawn'"
     else:
@@ -125,12 +124,13 @@ def new_server_remedy(nodes: Sequence[AwayNode]) -> Remedy:
 
 def _start_or_fix_address(nodes: Sequence[AwayNode], views: Views, *, may_be_typo: bool) -> Remedy:
     """Return the advice for addresses at which a working cluster has no member."""
-    running: set[str] = set()
+    running: set[str] = set()  # the addresses of healthy members that have no view
     for lines in views.outside_lines.values():
         if all(line.healthy for line in lines.values()):
             running.update(line.address for line in lines.values())
-    one_running_member_per_node = len(running) == len(nodes)
-    if not may_be_typo or not one_running_member_per_node:
+    # A typo is likely if there are as many of those members as there are addresses that do not answer.
+    is_likely_typo = may_be_typo and len(running) == len(nodes)
+    if not is_likely_typo:
         return new_server_remedy(nodes)
     return {
         "server_steps": f"fix the address of {join_words(_names(nodes))} in the topology: the other nodes "
@@ -171,9 +171,9 @@ def _start_step(nodes: Sequence[AwayNode], views: Views) -> str:
 
 
 def _start_only_copy(nodes: Sequence[AwayNode], views: Views) -> Remedy:
-    start = f"{_start_step(nodes, views)}. Without an AOF, unsaved writes are lost"
+    caution = "Without an AOF, unsaved writes are lost, and deleted keys may come back"
     if_lost = f"only if {' or '.join(_names(nodes))} has lost its data, start an empty server in its place"
-    steps = join_steps(f"{start}, and deleted keys may come back", if_lost)
+    steps = join_steps(f"{_start_step(nodes, views)}. {caution}", if_lost)
     hint = RERUN_STATUS
     if not all(node.down for node in nodes):
         hint += ". List a lost machine under 'retire' instead of 'nodes'"

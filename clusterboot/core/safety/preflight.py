@@ -91,12 +91,13 @@ def database_refusals(primary_of: Mapping[str, str], views: Views) -> Iterator[P
     Such a replica writes those keys to another database, where they overwrite keys of the same name. It still
     reports its link as up.
 
-    `primary_of` has the current and planned replicas. If a planned replica lacks the database, the refusal
-    also names every other primary that has no slots and lacks the database. Those primaries may receive such
-    keys later.
+    `primary_of` has the current and planned replicas. A planned replica may still be a primary without slots.
+    If such a node lacks the database, the refusal also names every other primary that has no slots and lacks
+    the database. Those primaries may receive such keys later.
     """
     if not views:
         return
+    # `last` is the highest database in which any node has keys, and `owner` is a node that has keys in it.
     owner = max(views, key=lambda name: (views[name].highest_database, name))  # the name only breaks ties
     last = views[owner].highest_database
     # Databases are numbered from 0, so a node needs more than `last` of them.
@@ -371,6 +372,7 @@ def loopback_refusals(topology: Topology, meets: Iterable[Meet], views: Views) -
     for node in topology.nodes:
         host, _port, _bus_port = addressing.meet_address(node, views[node.name])
         hosts[node.name] = host
+    # If every node has a loopback address, `remote` is None, and no MEET is refused.
     remote = next((name for name, host in hosts.items() if not is_loopback_address(host)), None)
     hint = "list it at an address that all nodes can reach, or set cluster-announce-ip and 'announce' for it"
     problems = []
@@ -407,6 +409,7 @@ def away_node_ids(
     unmatched_names = [name for name, node_id in ids.items() if isinstance(node_id, UnknownId)]
     still_connected = any(peer.connected for peer in lines if peer.id in unmatched_ids)
     one_pair_left = len(unmatched_ids) == 1 and len(unmatched_names) == 1
+    # If the topology has a `retire` list, the unmatched ID may belong to a retiring member instead.
     if one_pair_left and not still_connected and not topology.retire:
         ids[unmatched_names[0]] = unmatched_ids.pop()
     return ids

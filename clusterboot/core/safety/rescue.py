@@ -45,7 +45,7 @@ def urgent_problems(
 ) -> tuple[Problem, ...]:
     """Return the problems of the most urgent kind; `ids` maps the names of the `away` nodes to their IDs."""
     away = away or {}
-    names = {node_id: name for name, node_id in ids.items()}
+    name_by_id = {node_id: name for name, node_id in ids.items()}
     # A server that answers is not dead, whatever else is wrong with it.
     alive_ids = {ids[name] for name, failure in away.items() if failure.cause not in Cause.MAYBE_DEAD}
     stopped_ids = (ids[name] for name, failure in away.items() if failure.cause is Cause.NOT_LISTENING)
@@ -59,7 +59,7 @@ def urgent_problems(
     # Suggest no --take-over until the other nodes have noticed every stopped primary. Before that, the
     # suggested command would omit a primary that has just stopped.
     if not any(_is_unnoticed(node_id, views) for node_id in stopped_ids):
-        checks.append(_election_problems(views, names, alive_ids=alive_ids, paused_names=paused_names))
+        checks.append(_election_problems(views, name_by_id, alive_ids=alive_ids, paused_names=paused_names))
     for check in checks:
         if problems := tuple(check):
             return problems
@@ -95,9 +95,10 @@ def merged_cluster_problems(
         cli[name] = redis_cli_line(view.ip, port, auth, tls)
     unheld = held_syncs.unheld_nodes(ours.values())
     unheld_others = held_syncs.unheld_nodes(others.values())
-    remedy: Remedy
+    needs_hold = bool(unheld or unheld_others)
     migratable = _migratable_replicas(others)
-    if unheld or unheld_others or migratable:
+    remedy: Remedy
+    if needs_hold or migratable:
         settings_note = held_syncs.old_settings_note([*unheld, *unheld_others])
         if migratable:
             barriers = join_words(sorted({view.config[BARRIER] for view in migratable}))
@@ -125,7 +126,7 @@ def merged_cluster_problems(
         our_ids = [*ours.name_by_id, *away.values()]
         commands = _separation_lines(others, cli, our_ids, old_primaries or {})
         remedy = {"server_steps": join_steps(*steps), "hint": hint, "commands": tuple(commands)}
-    when = "in seconds" if unheld or unheld_others else "once the hold is released"
+    when = "in seconds" if needs_hold else "once the hold is released"
     message = (
         "a CLUSTER MEET has merged two clusters, and their nodes now replicate each other. "
         f"{with_verb(at_risk, 'loses its')} keys {when}."
@@ -181,14 +182,15 @@ def _rdb_ignored(views: Views) -> Iterator[Problem]:
     primaries = [view for view in views.primaries if view.me.slots and started_without_aof(view)]
     if not primaries:
         return
-    names = [view.name for view in primaries]
+    primary_names = [view.name for view in primaries]
     message = (
-        f"{with_verb(names, 'has')} restarted with 'appendonly yes' and found no AOF. Any "
+        f"{with_verb(primary_names, 'has')} restarted with 'appendonly yes' and found no AOF. Any "
         "dump.rdb was ignored, and the next save or SHUTDOWN will overwrite it."
     )
     # Include the replicas that are waiting for their first sync. Their own dump.rdb may be newer.
     ids = {view.id for view in primaries}
-    names += [name for name, view in views.items() if view.me.primary_id in ids and started_without_aof(view)]
+    replicas = {name: view for name, view in views.items() if view.me.primary_id in ids}
+    names = primary_names + [name for name, view in replicas.items() if started_without_aof(view)]
     if unheld := held_syncs.unheld_nodes(views.values()):
         advice = "copy dump.rdb from these nodes to a safe place now, then put all full syncs on hold"
         yield urgent_problem("rdb-ignored", message, names[0], **held_syncs.hold_remedy(unheld, advice))
@@ -235,10 +237,11 @@ def _is_unnoticed(node_id: str, views: Views) -> bool:
 
 
 def _election_problems(
-    views: Views, names: Mapping[str, str], alive_ids: Collection[str], paused_names: Collection[str]
+    views: Views, name_by_id: Mapping[str, str], alive_ids: Collection[str], paused_names: Collection[str]
 ) -> Iterator[Problem]:
     """Yield one problem that covers every lost primary whose keys survive on a replica."""
     lost = sorted(find_lost_primaries(views), key=lambda primary: primary.slots.ranges)
+    # A lost primary counts as gone once every node that lists it has flagged it.
     gone = [primary for primary in lost if is_lost_to_all(views.outside_lines[primary.id].values())]
     successors = {primary.id: primary.successor for primary in gone if primary.successor}
     still_answers = any(primary.id in alive_ids and primary.line.ip for primary in gone)
@@ -255,23 +258,24 @@ def _election_problems(
         if not will_fail_over:
             stuck.append(primary)
     if not stuck:
-        replaceable = [_name_of(primary, names) for primary in gone if primary.id in successors]
+        replaceable = [_name_of(primary, name_by_id) for primary in gone if primary.id in successors]
         yield _failover_pending_problem(replaceable, list(successors.values()))
         return
     first_successor = successors[stuck[0].id]
     if can_elect:
+        to_replace = stuck
         obstacle = _election_obstacle(first_successor, views)
         reason = f"{first_successor.name} cannot be elected as its replacement, because {obstacle}"
     else:
         # The operator must make sure that every missing primary stays stopped. A primary that is only cut
         # off from these nodes may still be serving clients.
-        stuck = gone
+        to_replace = gone
         voters = [view for view in views.primaries if view.me.slots]
         primaries = count_of(len(gone) + len(voters), "primary", "primaries")
         reason = f"{len(gone)} of {primaries} cannot vote, so no replica is elected"
-    dead = [_name_of(primary, names) for primary in stuck]
+    dead = [_name_of(primary, name_by_id) for primary in to_replace]
     message = f"{with_verb(dead, 'is')} not responding. {reason}."
-    remedy = _promote_or_start_remedy(stuck, views, names)
+    remedy = _promote_or_start_remedy(to_replace, views, name_by_id)
     if all(name in paused_names for name in dead):  # a paused process still has all its keys
         resume = resume_step(dead)
         later_steps = remedy.get("server_steps") or ""
@@ -280,18 +284,21 @@ def _election_problems(
 
 
 def _election_obstacle(successor: View, views: Views) -> str:
+    """Return why `successor` is not elected, although the primaries have a majority."""
     if successor.config.get("cluster-replica-no-failover") == "yes":
         return "it has 'cluster-replica-no-failover yes'"
     if members_unaware_of(successor, views):
         return "other members have forgotten it"
-    if is_electable(successor, views):
+    if is_electable(successor, views):  # nothing is wrong with the replica, so the obstacle is its primary
         return "the other nodes have no address for its primary"
     seconds = link_down_seconds(successor)
     since = "since it started" if seconds is None else f"for {duration(seconds)}"
     return f"it has not heard from its primary {since}"
 
 
-def _promote_or_start_remedy(gone: Sequence[LostPrimary], views: Views, names: Mapping[str, str]) -> Remedy:
+def _promote_or_start_remedy(
+    gone: Sequence[LostPrimary], views: Views, name_by_id: Mapping[str, str]
+) -> Remedy:
     """Return the remedy if no replica is elected: promote the replicas, or start the lost primaries.
 
     A replica that was in sync when its primary died has newer data than the primary's RDB file, so the advice
@@ -300,21 +307,19 @@ def _promote_or_start_remedy(gone: Sequence[LostPrimary], views: Views, names: M
     - A replica that has restarted may have older data than the primary.
     """
     ids = {primary.id for primary in gone}
-    dead = [_name_of(primary, names) for primary in gone]
+    dead = [_name_of(primary, name_by_id) for primary in gone]
     replicas = [view for view in views.values() if view.me.primary_id in ids]
     # A replica has no link-down time if it has not heard from its primary since it restarted.
     replicas_are_newer = all(
         link_down_seconds(view) is not None and view.info.get("aof_enabled") != "1" for view in replicas
     )
     successors = [primary.successor for primary in gone if primary.successor]
-    names_or_ids = [names.get(primary.id, primary.id) for primary in gone]
-    take_over_options = "".join(f" --take-over {quote(name)}" for name in names_or_ids)
     nodes = join_words(dead)
     pronoun = it_or_them(dead)
     network = held_syncs.repair_network_steps(dead, views)
     stop = f"make sure that {nodes} {inflect('is', dead)} stopped, and that nothing restarts {pronoun}"
     # A primary that is listed without an address cannot be started, because another server has its address.
-    startable = [_name_of(primary, names) for primary in gone if primary.line.ip]
+    startable = [_name_of(primary, name_by_id) for primary in gone if primary.line.ip]
     all_have_successors = len(successors) == len(gone)
     if replicas_are_newer and all_have_successors:
         steps = join_steps(network, f"{stop}. A primary with an older RDB file would overwrite its replicas")
@@ -327,6 +332,8 @@ def _promote_or_start_remedy(gone: Sequence[LostPrimary], views: Views, names: M
         steps = stop
     with_key_counts = [f"{view.name} ({count_of(view.shard_keys, 'key')})" for view in successors]
     promoted = join_words(with_key_counts)
+    names_or_ids = [name_by_id.get(primary.id, primary.id) for primary in gone]
+    take_over_options = "".join(f" --take-over {quote(name)}" for name in names_or_ids)
     return {
         "server_steps": steps,
         "hint": f"promote {promoted}:",
@@ -345,9 +352,9 @@ def _failover_pending_problem(gone: Sequence[str], successors: Sequence[View]) -
     )
 
 
-def _name_of(gone: LostPrimary, names: Mapping[str, str]) -> str:
+def _name_of(gone: LostPrimary, name_by_id: Mapping[str, str]) -> str:
     """Return a lost primary's name, or else its address. If no node knows the address, return its ID."""
-    if name := names.get(gone.id):
+    if name := name_by_id.get(gone.id):
         return name
     if gone.line.ip:
         return gone.line.address

@@ -48,7 +48,7 @@ class _Group(NamedTuple):
 
 def _owning_groups(views: Views) -> list[_Group]:
     groups = []
-    for names in connected_groups(views, connected=False):
+    for names in connected_groups(views, connected=False):  # whether or not their links are up
         if owners := [name for name in names if views[name].me.slots]:
             slots = union(views[name].me.slots for name in owners)
             keys = sum(views[name].key_count for name in names)
@@ -62,7 +62,7 @@ def join_refusals(
     """Refuse to join separate groups of nodes that own slots.
 
     The groups of a half-built cluster may be joined. With `rebalance`, any groups may be joined as long as
-    they share no slot.
+    they share no slot. `fresh` is the layout that the topology produces on fresh nodes.
     """
     groups = _owning_groups(views)
     if len(groups) < 2:
@@ -122,9 +122,10 @@ def with_merge_caution(problem: Problem, views: Views) -> Problem:
     """
     # A primary has yet to join if it lists only itself, or owns no slots.
     joining = (view for view in views.primaries if len(view.peers) == 1 or not view.me.slots)
-    merges = REBALANCE in problem.commands and any(view.key_count for view in joining)
-    has_caution = problem.kind is Kind.OVERLAPPING_KEYS
-    if not merges or has_caution:
+    would_merge = REBALANCE in problem.commands and any(view.key_count for view in joining)
+    if not would_merge:
+        return problem
+    if problem.kind is Kind.OVERLAPPING_KEYS:  # such a problem already has the caution
         return problem
     if problem.unmentioned_commands:  # a remark would come between the hint and its commands
         return problem._replace(message=f"{problem.message} {OLD_KEYS_CAUTION} when the nodes rejoin.")
@@ -172,22 +173,23 @@ def outranked_owner_refusals(views: Views) -> Iterator[Problem]:
     groups = _owning_groups(views)
     if len(groups) < 2 or any(_overlapping_pairs(groups)):
         return
-    served = {view.id: view.me.slots for view in views.values()}
+    served_by_id = {view.id: view.me.slots for view in views.values()}
     outdated = []  # (line, slots): the line lists its node as the owner of slots that the node does not serve
     for line in views.lines:
-        if former_slots := line.slots - served.get(line.id, NO_SLOTS):
+        if former_slots := line.slots - served_by_id.get(line.id, NO_SLOTS):
             outdated.append((line, former_slots))
     for name, view in views.items():
         for line, former_slots in outdated:
-            taken = former_slots & view.me.slots
+            contested = former_slots & view.me.slots
             has_epoch = view.me.epoch > 0
             outranked = has_epoch and line.epoch >= view.me.epoch
-            if taken and outranked and view.line_for(line.id) is None:
+            # If the node does not list the former owner, it would first hear of that owner when it joins.
+            if contested and outranked and view.line_for(line.id) is None:
                 reporters = list(views.lines_about(line.id))
                 yield refusal(
                     "slots-held",
-                    f"{with_verb(reporters, 'lists')} node {line.id} as the owner of {taken.phrase}, which "
-                    f"{name} owns. {name} would lose these slots and their keys.",
+                    f"{with_verb(reporters, 'lists')} node {line.id} as the owner of {contested.phrase}, "
+                    f"which {name} owns. {name} would lose these slots and their keys.",
                     node=reporters[0],
                     peer=name,
                     hint="make the cluster forget that node:",
@@ -259,20 +261,20 @@ def _empty_groups_refusal(main: _Group, empty: Sequence[_Group], views: Views) -
     if know_only_listed_nodes:
         reset = f"run CLUSTER RESET HARD on {join_words(names)}, which {inflect('has', names)} no keys"
         hint = f"{reset}, then rerun the same command; or {hint}"
-    # If the keys may just be leftovers on a reused server, first suggest emptying that server. That is more
-    # likely right than resetting a whole cluster.
-    step = None
-    if main.keys and any(group.serves_all_slots for group in empty):
-        step = _reused_server_step([views[name] for name in main.names])
     slots = union(group.slots for group in empty)
     distinction = "has keys" if main.keys else "serves all slots"
     message = (
         f"{with_verb(names, 'owns')} {slots.phrase} but {inflect('has', names)} no keys, and "
         f"{inflect('does', names)} not know the cluster of {owner}, which {distinction}."
     )
-    if main.keys:
-        return refusal("two-clusters-with-keys", message, owner, hint=hint, server_steps=step)
-    return refusal("two-clusters", message, owner, hint=hint)
+    if not main.keys:
+        return refusal("two-clusters", message, owner, hint=hint)
+    # If the keys may just be leftovers on a reused server, first suggest emptying that server. That is more
+    # likely right than resetting a whole cluster.
+    step = None
+    if any(group.serves_all_slots for group in empty):
+        step = _reused_server_step([views[name] for name in main.names])
+    return refusal("two-clusters-with-keys", message, owner, hint=hint, server_steps=step)
 
 
 def _copied_keys_refusal(views: Views) -> Problem:
@@ -304,19 +306,20 @@ def _rival_owners(first: _Group, second: _Group, views: Views) -> tuple[str, str
 
 
 def _rival_keys_refusal(pairs: list[tuple[_Group, _Group]], views: Views, merge: Remedy | None) -> Problem:
+    """Return the refusal that describes the first of the `pairs`; its smaller group decides the remedy."""
     smaller = []
-    for first, second in pairs:
-        smaller.append(first if len(first.names) < len(second.names) else second)
-    first_nodes = [views[group.names[0]] for group in smaller]
-    knows_others = len(first_nodes[0].peers) > 1
+    for earlier, later in pairs:
+        smaller.append(earlier if len(earlier.names) < len(later.names) else later)
+    representatives = [views[group.names[0]] for group in smaller]
+    knows_others = len(representatives[0].peers) > 1
     if knows_others:
         remedy = merge or _remove_remedy(smaller[0].names)
     else:
         # Remove duplicates by name, because a node can be in several pairs.
-        lone = {view.name: view for view in first_nodes if len(view.peers) == 1}
+        lone = {view.name: view for view in representatives if len(view.peers) == 1}
         remedy = _lone_servers_remedy(list(lone.values()))
-    first, second = pairs[0]
-    owner, peer, shared = _rival_owners(first, second, views)
+    earlier, later = pairs[0]
+    owner, peer, shared = _rival_owners(earlier, later, views)
     return _overlap_refusal(owner, peer, shared, remedy)
 
 

@@ -64,12 +64,12 @@ def nodes_from_backups(views: Views) -> dict[str, NodeFromBackup]:
         if node_id in ids_with_replicas or any(line.connected for line in lines):
             continue
         slots = union(line.slots for line in lines) - served
-        epoch = max(line.epoch for line in lines)
+        lost_epoch = max(line.epoch for line in lines)
         for view in alone:
-            other_slots = view.me.slots - slots
+            owns_other_slots = bool(view.me.slots - slots)
             # A lone node with epoch 0 is given a higher epoch before it joins.
-            can_take_slots = view.me.epoch == 0 or view.me.epoch > epoch
-            if can_take_slots and not other_slots:
+            can_take_slots = view.me.epoch == 0 or view.me.epoch > lost_epoch
+            if can_take_slots and not owns_other_slots:
                 restored.setdefault(node_id, NodeFromBackup(view.name, slots))
     return restored
 
@@ -203,12 +203,12 @@ def unlisted_refusals(views: Views, away: Iterable[str], *, has_retire: bool) ->
     newcomer = fresh[0] if len(fresh) == 1 and len(nodes) == 1 else None
     # The newcomer is suspected of being the unlisted node only if no link to that node remains.
     suspect = None if any(node.connected for node in nodes) else newcomer
-    failed = {node.id for node in nodes if is_lost_to_all(node.lines.values())}
-    gone = set()
+    flagged_lost = {node.id for node in nodes if is_lost_to_all(node.lines.values())}
+    gone = set()  # the IDs of the nodes that are replaced, dead or flagged as lost
     for node in nodes:
         # If there is a suspect, it has most likely replaced the only unlisted node.
         is_replaced = suspect or node.id in restored
-        if is_replaced or node.dead or node.id in failed:
+        if is_replaced or node.dead or node.id in flagged_lost:
             gone.add(node.id)
     # A dead primary's disk may have the last copy of its keys. Its lost replicas get no advice of their own,
     # because they are given up only together with that primary.
@@ -238,11 +238,12 @@ def unlisted_refusals(views: Views, away: Iterable[str], *, has_retire: bool) ->
             yield _dead_node_refusal(node, views, suspect, retire_gone)
         elif node.successor:
             yield _same_address_refusal(node, node.successor)
-        elif suspect or node.id in failed:
+        elif suspect or node.id in flagged_lost:
             yield _lost_node_refusal(node, suspect, retire_gone)
         else:
             reporters = tuple(node.lines)
             alive_by_reporters[reporters].append(node.peer)
+    # Only the running members remain. Their remedy retires every unlisted node, whether running or gone.
     retire_all = None
     if not _may_be_several_clusters(views):
         leavers = [node.id if node.id in gone else node.peer.address for node in nodes]
@@ -271,8 +272,8 @@ def _is_fresh(view: View) -> bool:
 
 
 def _may_be_several_clusters(views: Views) -> bool:
-    """Whether more than one group of nodes is already connected."""
-    groups = connected_groups(views, connected=False)
+    """Whether there is more than one group in which nodes already know other nodes."""
+    groups = connected_groups(views, connected=False)  # whether or not their links are up
     with_peers = [names for names in groups if len(views[names[0]].peers) > 1]
     return len(with_peers) > 1
 
@@ -328,6 +329,7 @@ def _dead_node_refusal(dead: _Unlisted, views: Views, suspect: str | None, retir
             target_ids.add(target_id)
     half_moved = dead.id in target_ids
     lost_slots = dead.peer.slots - views.served_slots
+    # The message is: lead, then "a and b still list a node that is gone: address (ID …)", then detail.
     lead = ""
     detail = ""
     if successor and successor == suspect:
@@ -392,12 +394,12 @@ def _other_cluster_refusal(names: Sequence[str], members: Sequence[Peer]) -> Pro
         f"{with_verb(names, 'is')} already in a cluster with {listed}, which {inflect('is', members)} not in "
         "the topology."
     )
-    step = (
+    hint = (
         f"for a new cluster, remove {join_words(names)} from 'nodes'. To grow the existing cluster instead, "
         "add all its members to 'nodes'"
     )
     peer = members[0].address if len(members) == 1 else None
-    return _unlisted_refusal("stranger", message, node=names[0], peer=peer, hint=step)
+    return _unlisted_refusal("stranger", message, node=names[0], peer=peer, hint=hint)
 
 
 def _live_nodes_refusal(
@@ -421,13 +423,13 @@ def _live_nodes_refusal(
         )
         remedy = {"hint": f"{wait_advice}{add_advice}"}
     else:
-        detail = f"{inflect('it belongs', members).capitalize()} to the same cluster"
-        add_advice = f"add {it_or_them(members)} to 'nodes'"
-        unlisted = "the unlisted node" if len(members) == 1 else "the unlisted nodes"
-        remedy = {
-            **retire,
-            "server_steps": f"{wait_advice}if {unlisted} should stay, {add_advice} and stop here",
-        }
+        if len(members) == 1:
+            detail = "It belongs to the same cluster"
+            add_advice = "if the unlisted node should stay, add it to 'nodes' and stop here"
+        else:
+            detail = "They belong to the same cluster"
+            add_advice = "if the unlisted nodes should stay, add them to 'nodes' and stop here"
+        remedy = {**retire, "server_steps": f"{wait_advice}{add_advice}"}
     message = (
         f"{with_verb(names, 'knows')} {listed}, which {inflect('is', members)} not in the topology. {detail}."
     )

@@ -98,10 +98,12 @@ def restarted_from_dump(before: View, views: Views) -> bool:
         return False
     if after.info.get("aof_enabled") == "1":
         return False
-    # Return False if a replica has taken over. The node will soon notice, and sync from the new primary.
+    if after.me.is_replica or was_promoted(after):
+        return False
+    # If a replica has taken over, the node will soon notice, and sync from the new primary.
     others = (view for view in views.primaries if view is not after)
     replaced = any(view.me.slots & after.me.slots for view in others)
-    return not after.me.is_replica and not was_promoted(after) and not replaced
+    return not replaced
 
 
 def moved_keys_lost_problem(name: str, sources: Sequence[str]) -> Problem:
