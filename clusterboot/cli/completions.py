@@ -37,12 +37,14 @@ def _can_offer(name: str, incomplete: str) -> bool:
 
 
 def _has_nodes(file: Path) -> bool:
-    with suppress(OSError):
-        if file.is_file():
-            with file.open("rb") as stream:
-                head = stream.read(_HEAD_BYTES)
-                return _NODES_KEY.search(head) is not None
-    return False
+    try:
+        if not file.is_file():
+            return False
+        with file.open("rb") as stream:
+            head = stream.read(_HEAD_BYTES)
+    except OSError:
+        return False
+    return _NODES_KEY.search(head) is not None
 
 
 def complete_files_and_clusters(incomplete: str) -> list[str]:

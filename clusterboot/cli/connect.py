@@ -105,7 +105,7 @@ def read_with_deadline(file: Path, options: ConnectOptions) -> tuple[Topology, D
 
 
 def read_node_access(member: Topology, username: str | None, options: ConnectOptions) -> Access:
-    """Read the password for a single-node topology that was built from command-line options."""
+    """Read the password for `member`, a single-node topology that was built from command-line options."""
     from clusterboot.disk.topology_file import read_passwords
 
     deadline = Deadline(options.limits.seconds_for(member))
@@ -113,10 +113,10 @@ def read_node_access(member: Topology, username: str | None, options: ConnectOpt
     typed_password = None
     if options.ask_pass:
         typed_password = _prompt_password("use --password-env")
-        deadline.restart()
+        deadline.restart()  # the time spent typing does not count
     [node] = member.nodes
     credentials = read_passwords(member, typed_password, deadline.remaining)
-    _username, password = credentials[node.name]
+    _topology_username, password = credentials[node.name]  # `username` takes its place
     return Access(member, credentials={node.name: (username, password)}, deadline=deadline)
 
 

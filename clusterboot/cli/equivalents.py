@@ -88,18 +88,18 @@ def equivalent(word: str, command: str | None) -> str | None:
     for options, hints in OPTION_HINTS.items():
         if word in options.split():
             return _option_hint(hints, command)
-    for words, hint in COMMAND_HINTS.items():
-        if word in words.split():
+    for foreign_commands, hint in COMMAND_HINTS.items():
+        if word in foreign_commands.split():
             return hint
     return None
 
 
 def _option_hint(hints: dict[str, str], command: str | None) -> str | None:
     """Return the hint for `command`. If `command` is None, return the hint for the first listed command."""
+    if not command:
+        first_commands, first_hint = next(iter(hints.items()))
+        return first_hint.format(first_commands.split()[0])
     for commands, hint in hints.items():
-        names = commands.split()
-        if not command:
-            return hint.format(names[0])
-        if command in names:
+        if command in commands.split():
             return hint.format(command)
     return None

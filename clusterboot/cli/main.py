@@ -70,6 +70,7 @@ def _recover_command_and_options(given: list[str]) -> str | None:
         command_is_known = context.parent is not None
         if command_is_known or not left_over:
             continue
+        # The parser stopped at a word that is not an option. That word may be the command.
         name = words.pop(0)
         if name in COMMANDS:
             context = COMMANDS[name].make_context(name, args=[], parent=context, resilient_parsing=True)
@@ -89,18 +90,22 @@ def _with_hint(error: Any, command: str | None, given: list[str]) -> UsageError:
     word_after = dict(pairwise(given))
     # Recognize NoSuchOption by `possibilities`, which no other error has. typer does not export the class.
     unknown_option = error.option_name if hasattr(error, "possibilities") else None
-    if command:
-        misplaced = _misplaced_word_error(error, unknown_option, command)
-        if misplaced:
-            return misplaced
     extra_words = error.ctx.args if error.ctx else []
     has_dashes = "--" in given
     has_unknown_words = bool(unknown_option or extra_words)
     dashes_are_missing = command in TAKES_USER_COMMAND and has_unknown_words and not has_dashes
+
+    # Several of the following cases may apply, and the first one wins.
+    if command:
+        misplaced = _misplaced_word_error(error, unknown_option, command)
+        if misplaced:
+            return misplaced
     if dashes_are_missing and command == "run":
         return usage_error("no command was given.", "put it after '--': clusterboot run -- pytest -q")
-    hint = f"run 'clusterboot {command} --help'" if command else "run 'clusterboot --help'"
-    ask_pass_has_value = bool(extra_words) and extra_words[0] == word_after.get("--ask-pass")
+    redis_cli_command = word_after.get("--cluster")  # as in 'redis-cli --cluster create'
+    foreign = _foreign_word_error(error, unknown_option, command, redis_cli_command)
+    if foreign:
+        return foreign
     if dashes_are_missing:
         files = "SOURCE TARGET.yaml" if command == "migrate" else "topology.yaml"
         hint = f"put the command after '--': clusterboot {command} {files} -- COMMAND"
@@ -108,25 +113,32 @@ def _with_hint(error: Any, command: str | None, given: list[str]) -> UsageError:
             # Replace typer's message, which quotes the extra word. That word may be a password: in "AUTH x",
             # AUTH is taken as the file, and x is the extra word.
             message = "'--' is missing before the command."
-    elif ask_pass_has_value:
-        message = "--ask-pass takes no value."
-        hint = "omit the password, and type it at the prompt"
-    elif command == "up" and extra_words:
-        has_placeholder = any("{" in word for word in extra_words)
-        if has_dashes or has_placeholder:
-            hint = "a stop command comes after the file and '--': clusterboot up FILE --rebalance -- COMMAND"
-    unknown_word = unknown_option or _word_in_place_of_command(error)
-    if unknown_word:
-        redis_cli_command = word_after.get("--cluster")  # as in 'redis-cli --cluster create'
-        word = unknown_word if redis_cli_command is None else redis_cli_command
-        equivalent_hint = equivalent(word, command)
-        if equivalent_hint:
-            if unknown_option:
-                message = f"No such option: {unknown_option}."
-            else:
-                message = f"No such command {unknown_word!r}."
-            hint = equivalent_hint
+        return usage_error(message, hint)
+    ask_pass_has_value = bool(extra_words) and extra_words[0] == word_after.get("--ask-pass")
+    if ask_pass_has_value:
+        return usage_error("--ask-pass takes no value.", "omit the password, and type it at the prompt")
+    has_placeholder = any("{" in word for word in extra_words)
+    if command == "up" and extra_words and (has_dashes or has_placeholder):
+        hint = "a stop command comes after the file and '--': clusterboot up FILE --rebalance -- COMMAND"
+        return usage_error(message, hint)
+    hint = f"run 'clusterboot {command} --help'" if command else "run 'clusterboot --help'"
     return usage_error(message, hint)
+
+
+def _foreign_word_error(
+    error: Any, unknown_option: str | None, command: str | None, redis_cli_command: str | None
+) -> UsageError | None:
+    """Return an error if the user typed an option or a command of another tool that has an equivalent."""
+    unknown_word = unknown_option or _word_in_place_of_command(error)
+    if not unknown_word:
+        return None
+    foreign_word = unknown_word if redis_cli_command is None else redis_cli_command
+    hint = equivalent(foreign_word, command)
+    if not hint:
+        return None
+    if unknown_option:
+        return usage_error(f"No such option: {unknown_option}.", hint)
+    return usage_error(f"No such command {unknown_word!r}.", hint)
 
 
 def _word_in_place_of_command(error: Any) -> str | None:

@@ -43,8 +43,8 @@ class Login(NamedTuple):
         """Raise UsageError if these options are given without an address, or if --password-env is invalid."""
         given = list(self._given())
         if given and not by_address:
-            flags = f"{join_words(given)} {inflect('is', given)}"
-            message = f"{flags} only for HOST:PORT. A topology file has its own login settings."
+            options_are = f"{join_words(given)} {inflect('is', given)}"
+            message = f"{options_are} only for HOST:PORT. A topology file has its own login settings."
             example = "set the login in the topology file, as in 'auth: {username: NAME, password_env: NAME}'"
             raise usage_error(message, example)
         if self.password_env is not None and not _is_variable_name(self.password_env):
@@ -102,9 +102,9 @@ def load_generated(text: str, file: str, option: str = "") -> Topology:
     try:
         return load(text, file)
     except TopologyError as error:
+        has_only_addresses = not file
         problems = []
         for problem in error.problems:
-            has_only_addresses = not file
             is_about_address = bool(problem.node) or has_only_addresses
             prefix = option if is_about_address else ""
             reworded = _reword_problem(problem, hints={})
@@ -140,6 +140,7 @@ def chosen_nodes(arguments: Sequence[str], topology: Topology) -> list[str]:
         name_by_argument[node.address] = node.name
     if not arguments:
         return _without_repeats(name_by_argument.values())
+    # A node under 'retire' is chosen only if the user names it.
     for entry in topology.retire:
         name_by_argument[entry.name] = entry.name
         if entry.node:

@@ -70,6 +70,7 @@ class _TimedOutput(io.FileIO):
                 return call_with_timeout(seconds, lambda: os.write(self.fileno(), chunk))
             except TimeoutError:
                 self._timed_out = True
+        # Either this write or an earlier one has timed out.
         raise TimeoutError(errno.ETIMEDOUT, "it was not read before the timeout")
 
 
@@ -120,7 +121,7 @@ def write_unguarded(text: str) -> None:
 @contextmanager
 def guard_stdout() -> Iterator[None]:
     """Turn a stdout error, such as a full disk, into UsageError. A broken pipe is ignored."""
-    if _lift_timeout_for_result:
+    if _lift_timeout_for_result:  # whatever goes to stdout is the result
         set_output_timeout(None)
     try:
         with ignoring_closed_pipe():
@@ -216,9 +217,10 @@ def run_async(main: Coroutine[Any, Any, T]) -> T:
     import asyncio
 
     if _caught_signals:
-        main.close()  # otherwise Python warns that it was never awaited
+        # `check_interrupted` is about to raise. Close `main`, or Python warns that it was never awaited.
+        main.close()
     check_interrupted()
-    caught: list[signal.Signals] = []  # `stop` adds the first signal that arrives, and no other
+    canceled_by: list[signal.Signals] = []  # `stop` adds the first signal that arrives, and no other
     previous_handlers = {signum: signal.getsignal(signum) for signum in stop_signals()}
 
     async def run_until_signal() -> T:
@@ -227,8 +229,8 @@ def run_async(main: Coroutine[Any, Any, T]) -> T:
         assert task is not None
 
         def stop(signum: signal.Signals) -> None:
-            if not caught:
-                caught.append(signum)
+            if not canceled_by:
+                canceled_by.append(signum)
                 task.cancel()
 
         for signum in previous_handlers:
@@ -238,12 +240,12 @@ def run_async(main: Coroutine[Any, Any, T]) -> T:
     try:
         return asyncio.run(run_until_signal())
     except asyncio.CancelledError:
-        if not caught:
+        if not canceled_by:
             raise
-        raise interrupted_error(caught[0]) from None
+        raise interrupted_error(canceled_by[0]) from None
     except Interrupted as error:
         # `main` turned its cancellation into this error, which does not name the signal yet.
-        stopped = interrupted_error(caught[0], error.problems, error.activity)
+        stopped = interrupted_error(canceled_by[0], error.problems, error.activity)
         stopped.warnings = error.warnings
         stopped.partial_result = error.partial_result
         raise stopped from None
@@ -251,7 +253,7 @@ def run_async(main: Coroutine[Any, Any, T]) -> T:
         # Restore the handlers, or ignore further signals if one was caught. The event loop has reset the
         # handlers to their defaults, so the next signal would kill the process without any cleanup.
         for signum, handler in previous_handlers.items():
-            signal.signal(signum, signal.SIG_IGN if caught else handler)
+            signal.signal(signum, signal.SIG_IGN if canceled_by else handler)
 
 
 def interrupted_error(signum: int, problems: Sequence[Problem] = (), activity: str = "") -> Interrupted:

@@ -137,7 +137,8 @@ class Shell:
     def print_reasons(self, problems: Sequence[Problem], warnings: Sequence[Problem] = ()) -> None:
         """Print the reasons for the exit status, but only with --quiet and without JSON.
 
-        In every other mode, the output has already shown the reasons.
+        In every other mode, the output has already shown the reasons. If there are no `problems`, the reasons
+        are the `warnings`, as with --strict.
         """
         already_shown = self.json or not self.quiet
         if already_shown:
@@ -186,7 +187,7 @@ class Shell:
                 self._start_tracing(command)
             status = work()
         except BrokenPipeError:
-            raise
+            raise  # the reader closed the pipe, which must not be reported as a failure
         except Exception as error:
             if self.debug:
                 import traceback

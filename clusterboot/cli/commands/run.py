@@ -106,13 +106,13 @@ def run(
         node_count = len(cluster.topology.nodes)
         default_seconds = max(60.0, node_count)  # a second per node, but at least a minute
         seconds = timeout or default_seconds
-        set_output_timeout(Deadline(seconds).remaining)
+        set_output_timeout(seconds_left=Deadline(seconds).remaining)
         with cluster:
             _note_ignored_security(shell, cluster)
             status = EXIT_FAILED  # an exception counts as a failed run for --keep-logs
             try:
                 result = _form(cluster, seconds, shell.on_exchange)
-                set_output_timeout(None)
+                set_output_timeout(None)  # the timeout covers only forming the cluster
                 if info is not None:
                     _write_info(info, result, cluster)
                 env = {**os.environ, **cluster.environment}
@@ -123,15 +123,13 @@ def run(
                     _keep_logs(cluster, keep_logs)
             return status
 
-    def work_and_report() -> int:
-        return _report_start_failure(shell, work)
-
-    return shell.run_command("run", work_and_report, error_status=EXIT_FAILED)
+    return shell.run_command("run", lambda: _report_start_failure(shell, work), error_status=EXIT_FAILED)
 
 
 def _cluster_shape(
     file: Path | None, primaries: int | None, replicas: int | None, timeout: float | None
 ) -> Topology:
+    """Return the file's topology, or else one built from the counts. `timeout` limits reading the file."""
     from clusterboot.testing.throwaway import new_topology
 
     if file is None:
@@ -174,7 +172,8 @@ def _report_start_failure(shell: Shell, work: Callable[[], int]) -> int:
         return error.status
     except Interrupted as stopped:
         first = stopped.problems[0]
-        message = f"stopped by {first.exit.name} before the command started; all servers have been stopped."
+        signal_name = first.exit.name  # the exit status for a signal is named after that signal
+        message = f"stopped by {signal_name} before the command started; all servers have been stopped."
         without_hint = first._replace(message=message).with_hint(None)
         raise Interrupted(without_hint) from stopped
 

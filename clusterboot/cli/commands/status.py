@@ -95,7 +95,7 @@ def status(
     if by_address:
         address = str(file).replace(":/", "://")  # Path keeps only one of a URL's two slashes
         discovered = _discover(shell, address, options, login)
-        if not isinstance(discovered, Access):
+        if not isinstance(discovered, Access):  # the server is not a cluster node
             return _print_standalone(shell, discovered)
         access = discovered
     else:
@@ -110,11 +110,16 @@ def status(
     result = process.run_async(_look_once(shell, reader, seconds=seconds, wait=wait))
     exit_status = _print_result(shell, result, strict=strict)
     if by_address and words.placeholder_was_shown():
-        flags = login.flags()
-        if ask_pass:
-            flags += " --ask-pass"
-        shell.note(f"  TOPOLOGY stands for the file written by 'clusterboot init --from {file}{flags}'")
+        _explain_placeholder(shell, file, login, ask_pass=ask_pass)
     return exit_status
+
+
+def _explain_placeholder(shell: Shell, address: Path, login: Login, *, ask_pass: bool) -> None:
+    """Say what TOPOLOGY means in the hints, because the user gave an address and may have no file."""
+    flags = login.flags()
+    if ask_pass:
+        flags += " --ask-pass"
+    shell.note(f"  TOPOLOGY stands for the file written by 'clusterboot init --from {address}{flags}'")
 
 
 def _print_standalone(shell: Shell, result: StandaloneResult) -> Exit:
@@ -134,8 +139,9 @@ def _print_result(shell: Shell, result: StatusResult, *, strict: bool) -> Exit:
     counted_warnings = []
     if strict:
         # Ignore notes, and warnings that a check was not permitted. Neither shows a fault in the cluster.
-        findings = (problem for problem in result.warnings if problem.kind is not Kind.NOT_PERMITTED)
-        counted_warnings = [problem for problem in findings if not words.is_note(problem)]
+        for problem in result.warnings:
+            if problem.kind is not Kind.NOT_PERMITTED and not words.is_note(problem):
+                counted_warnings.append(problem)
     exit_status = result.exit
     if counted_warnings and exit_status is Exit.DONE:
         exit_status = Exit.MISSING
@@ -209,8 +215,9 @@ async def _stdout_closes_within(seconds: float) -> bool:
     import asyncio
 
     while seconds > 0:
-        await asyncio.sleep(min(seconds, WATCH_INTERVAL))
-        seconds -= WATCH_INTERVAL
+        pause = min(seconds, WATCH_INTERVAL)
+        await asyncio.sleep(pause)
+        seconds -= pause
         if process.is_reader_gone():
             return True
     return False
@@ -249,7 +256,7 @@ def _discover(shell: Shell, source: str, options: ConnectOptions, login: Login) 
             seed_access = read_node_access(seed_topology, login.username, options)
             look_from_seed = partial(look, seed_access)
             answers = process.run_async(seed_access.with_fleet(look_from_seed, on_exchange=shell.on_exchange))
-    except NodeFailed as error:
+    except NodeFailed as error:  # only the look contacts the node, so `seed_access` is set
         problem = error.problems[0]
         is_standalone = problem.cause is Cause.CLUSTER_DISABLED or problem.kind is Kind.FENCED
         if not is_standalone:

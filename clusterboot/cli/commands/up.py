@@ -134,7 +134,7 @@ def up(
         take_over=tuple(client_address(node) for node in lost_nodes),
         stop=stop,
     )
-    open_screen = partial(_open_screen, shell, live=stop is None)
+    open_screen = partial(_open_screen, shell, has_stop_command=stop is not None)
     # Print the result or the error only after the screen is cleared and the event loop has stopped.
     try:
         result = run_async(run_up(job, open_screen, on_exchange=shell.on_exchange, log=shell.log_file))
@@ -211,8 +211,6 @@ def _start_servers(shell: Shell, file: Path, access: Access) -> SpawnResult:
     from clusterboot.local.clusters import spawn
 
     topology = access.topology
-    credentials = access.credentials
-    deadline = access.deadline
     if not any(is_loopback(node.host) for node in topology.nodes):
         message = "no node in this topology has a loopback address, so there is nothing to spawn."
         raise usage_error(message, "omit --spawn and start the servers yourself")
@@ -224,28 +222,22 @@ def _start_servers(shell: Shell, file: Path, access: Access) -> SpawnResult:
 
         endpoints = {server.name: server.endpoint for server in empty_servers}
         others = [node.name for node in topology.nodes if node.name not in endpoints]
-        if others and endpoints:
-            look_at_others = partial(look_at, names=others)
-            look = run_async(access.with_fleet(look_at_others, on_exchange=shell.on_exchange))
-            problems = list(replacement_refusals(endpoints, look.views, restarted))
-            if problems:
-                raise Refused(*problems)
+        if not endpoints or not others:
+            return
+        look_at_others = partial(look_at, names=others)
+        look = run_async(access.with_fleet(look_at_others, on_exchange=shell.on_exchange))
+        problems = list(replacement_refusals(endpoints, look.views, restarted))
+        if problems:
+            raise Refused(*problems)
 
     if access.needs_healing:
-        from clusterboot.testing.faults.fault import Fault, apply_fault
-
-        heal = partial(apply_fault, Fault("heal"), file, topology, credentials, deadline=deadline)
-        healed = run_async(access.with_fleet(heal, on_exchange=shell.on_exchange))
-        shell.warn(healed.warnings)
-        shell.note("healed the cluster, because servers were down after a fault")
+        _heal(shell, file, access)
     passwords = {}
-    for name, credential in credentials.items():
-        _username, password = credential
+    for name, (_username, password) in access.credentials.items():
         if password is not None:
             passwords[name] = password
-    result = spawn(
-        topology, file=file, timeout=deadline.remaining(), passwords=passwords, check=check_replacements
-    )
+    seconds_left = access.deadline.remaining()
+    result = spawn(topology, file=file, timeout=seconds_left, passwords=passwords, check=check_replacements)
     if result.certificates:
         created = join_words([str(certificate) for certificate in result.certificates])
         shell.note(words.sanitize(f"created {created}", words.MAX_MESSAGE))
@@ -253,6 +245,17 @@ def _start_servers(shell: Shell, file: Path, access: Access) -> SpawnResult:
         with_keys = " with the saved keys" if result.keys_loaded else ""
         shell.note(f"started {count_of(len(result.names), 'local server')}{with_keys}: {result.server}")
     return result
+
+
+def _heal(shell: Shell, file: Path, access: Access) -> None:
+    """Undo the faults that `clusterboot fault` has applied to the cluster."""
+    from clusterboot.testing.faults.fault import Fault, apply_fault
+
+    fault = Fault("heal")
+    heal = partial(apply_fault, fault, file, access.topology, access.credentials, deadline=access.deadline)
+    healed = run_async(access.with_fleet(heal, on_exchange=shell.on_exchange))
+    shell.warn(healed.warnings)
+    shell.note("healed the cluster, because servers were down after a fault")
 
 
 def _with_stop_reminder(problem: Problem) -> Problem:
@@ -265,11 +268,11 @@ def _with_stop_reminder(problem: Problem) -> Problem:
     return problem
 
 
-def _open_screen(shell: Shell, *, live: bool) -> AbstractContextManager[Reporter]:
+def _open_screen(shell: Shell, *, has_stop_command: bool) -> AbstractContextManager[Reporter]:
     from clusterboot.render.deferred import deferred_reporter
 
     # A live screen would overwrite the lines of --verbose, and the output and prompts of a stop command.
-    append_only = shell.verbose or not live
+    append_only = shell.verbose or has_stop_command
 
     def open_reporter(clock: Clock) -> RunReporter:
         console = render.page.console(stderr=True, no_color=not shell.color, append_only=append_only)
@@ -326,7 +329,7 @@ def _fail(shell: Shell, error: ClusterbootError, spawned: SpawnResult | None) ->
         error.problems = (first.with_remarks(remark), *others)
     problems = error.problems
     outcome = error.partial_result
-    if not isinstance(outcome, UpResult):
+    if not isinstance(outcome, UpResult):  # there is no partial result to report
         return shell.fail("up", problems, render.json.failure("up", problems, error.warnings))
     shell.add_job_summary(lambda size: render.github.job_summary(outcome, problems, max_bytes=size))
     if not shell.json:

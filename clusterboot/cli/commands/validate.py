@@ -25,8 +25,9 @@ def validate(
 
     files = paths or [default_file()]
     if len(files) == 1:
-        _validate(shell, files[0])
+        _validate(shell, files[0])  # if this raises, `Shell.run_command` reports the error
         return Exit.DONE
+    # With several files, an invalid file must not keep the others from being checked.
     if shell.json:
         documents = [(display_name(file), _validation_document(file)) for file in files]
         document = render.json.validate_files(documents)
