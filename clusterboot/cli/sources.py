@@ -48,7 +48,7 @@ def is_live(source: Path) -> bool:
 
 
 def check_arguments(sources: Sequence[Path], file: Path, login: Login) -> None:
-    """Raise UsageError for invalid arguments.
+    """Raise UsageError for invalid arguments. `file` is the target's topology file.
 
     Call this before printing any argument, because an argument may contain a password.
     """
@@ -112,6 +112,7 @@ def live_access(path: Path, options: ConnectOptions, login: Login) -> SourceAcce
             "--ask-pass is only for a target with a topology file.", "use --password-env for HOST:PORT"
         )
     [source] = live_sources([path], options, login)
+    # `live_sources` gives an address an unlimited deadline. Apply the command's time limit instead.
     access = source.access
     access.deadline.seconds = options.limits.seconds_for(access.topology)
     return source
@@ -134,12 +135,12 @@ def parse_selection(databases: Sequence[int] | None, patterns: Sequence[str] | N
     for name, values in (("--database", databases), ("--match", patterns)):
         if values and len(values) > 1:
             raise usage_error(f"{name} can be given only once.", "run one restore for each value")
-    if patterns and not patterns[0]:
-        raise usage_error("the pattern for --match is empty.", "give a pattern, as in --match 'tenant:42:*'")
-    if patterns and not patterns[0].isprintable():  # a suggested command line could not show such a pattern
-        raise usage_error("the pattern for --match has unprintable characters.", "use '?' for each such byte")
     database = databases[0] if databases else None
     pattern = patterns[0] if patterns else None
+    if pattern == "":
+        raise usage_error("the pattern for --match is empty.", "give a pattern, as in --match 'tenant:42:*'")
+    if pattern and not pattern.isprintable():  # a suggested command line could not show such a pattern
+        raise usage_error("the pattern for --match has unprintable characters.", "use '?' for each such byte")
     return Selection(database=database, pattern=pattern)
 
 

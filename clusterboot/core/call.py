@@ -64,14 +64,14 @@ async def nodes_with_role(fleet: Asker, names: Sequence[str], role: str) -> tupl
 
 
 def _rejection_problems(nodes: Sequence[str], command: Command, reply: Rejected) -> Iterable[Problem]:
-    explained = [replies.explain_reply(reply, node) for node in nodes]
+    """Return one problem for all `nodes`, or one for each node if the error is about access."""
     if reply.needs_login or reply.denied:
-        return explained
+        return [replies.explain_reply(reply, node) for node in nodes]
     reason = replies.sanitize_error(reply)
     message = f"{join_few(nodes)} {inflect('rejects', nodes)} {command_name(command)}: {reason}"
-    first = explained[0]
-    is_temporary = first.cause in (Cause.BUSY | Cause.LOADING)
-    remedy = first.remedy if is_temporary else {}
+    explained = replies.explain_reply(reply, nodes[0])
+    is_temporary = explained.cause in (Cause.BUSY | Cause.LOADING)
+    remedy = explained.remedy if is_temporary else {}
     return [node_problem("call-refused", message, node=nodes[0], **remedy)]
 
 

@@ -71,12 +71,13 @@ class Redirect(NamedTuple):
         declared_hosts = [config.get(setting) for setting in _HOST_SETTINGS]
         is_host_declared = host == self.view.me.hostname or host in declared_hosts
         is_reached_host = host in (self.view.ip, self.node.host)
-        if is_reached_host:
-            listening_ports = (self.view.info.get("tcp_port"), config.get("tls-port"))
-            listens_on_port = str(port) in listening_ports
-            is_intended = is_host_declared and listens_on_port
-            return port != self.node.port and not is_intended
-        return is_ip_address(host) and not is_host_declared
+        if not is_reached_host:
+            return is_ip_address(host) and not is_host_declared
+        if port == self.node.port:
+            return False  # clusterboot reached the node at this very address
+        # Only the port differs. That is intended if the host is declared and the node listens on the port.
+        listening_ports = (self.view.info.get("tcp_port"), config.get("tls-port"))
+        return not is_host_declared or str(port) not in listening_ports
 
 
 def find_redirects(topology: Topology, views: Views) -> list[Redirect]:
@@ -145,6 +146,7 @@ def _evident_fault(suspect: Redirect, redirects: Sequence[Redirect]) -> str:
     has_remote_node = any(not is_loopback_address(redirect.view.ip) for redirect in redirects)
     if has_remote_node and is_loopback_address(suspect.address.host):
         return "a loopback address that other machines cannot use"
+    # A match is always another node, because the address at which a node was reached is not suspect for it.
     is_taken = any(suspect.address == other.reached for other in redirects)
     return "where another node answers" if is_taken else ""
 
@@ -209,20 +211,21 @@ def tls_address_warnings(
 
 
 def _hostname_remedy(redirects: Sequence[Redirect]) -> Remedy:
-    otherwise = "If your clients expect a fixed name, set tls.server_name in the topology"
+    fixed_name_advice = "If your clients expect a fixed name, set tls.server_name in the topology"
     for node, view, _address in redirects:
         can_announce_hostname = ENDPOINT_TYPE in view.config and _VALID_HOSTNAME.fullmatch(node.host)
         if not can_announce_hostname:
-            return Remedy(hint=f"add the IP addresses to the certificates. {otherwise}")
+            return Remedy(hint=f"add the IP addresses to the certificates. {fixed_name_advice}")
     nodes = [redirect.node for redirect in redirects]
     announce_lines = config_set_lines({node.name: {ANNOUNCE_HOSTNAME: node.host} for node in nodes})
     # Wait for gossip to spread the hostnames before switching to them. A node that does not know a peer's
     # hostname yet would give clients a question mark instead.
     longest_timeout = max(redirect.view.node_timeout for redirect in redirects)
-    gossip_seconds = longest_timeout / 2 + 2
+    ping_interval_seconds = longest_timeout / 2  # a node pings each peer once per half timeout
+    gossip_seconds = ping_interval_seconds + 2  # with a margin
     wait_line = f"sleep {gossip_seconds:.0f}"
     switch_line = call_line((), f"CONFIG SET {ENDPOINT_TYPE} hostname")  # on all nodes
-    hint = f"make the nodes give out their hostnames, also in their config files. {otherwise} instead"
+    hint = f"make the nodes give out their hostnames, also in their config files. {fixed_name_advice} instead"
     return Remedy(hint=hint, commands=(*announce_lines, wait_line, switch_line))
 
 

@@ -120,15 +120,19 @@ def persistence_of(settings: Mapping[str, str]) -> str:
 def _persistence(nodes: _Nodes) -> Iterator[Problem]:
     layout = nodes.layout
     persistence = {name: persistence_of(settings) for name, settings in nodes.settings.items()}
-    owners = [name for name in persistence if name in layout.owners]
+    fsync = {name: settings.get("appendfsync", "") for name, settings in nodes.settings.items()}
+    owners = [name for name in nodes.settings if name in layout.owners]
     with_aof = [name for name in owners if persistence[name] == "appendonly"]
-    fsync = {name: nodes.settings[name].get("appendfsync", "") for name in persistence}
     if _shards_differ(fsync, layout):
         yield from nodes.compare("appendfsync", with_aof, "a power failure loses more writes in some shards")
-    if not _shards_differ(persistence, layout):
-        return
+    if _shards_differ(persistence, layout):
+        setting = "appendonly" if with_aof else "save"  # save points matter only if no owner has an AOF
+        yield from _compare_on_or_off(nodes, setting, owners)
+
+
+def _compare_on_or_off(nodes: _Nodes, setting: str, owners: Iterable[str]) -> Iterator[Problem]:
+    """Yield warnings if a persistence `setting` is turned on for only some of the `owners`."""
     may_share_files = shares_a_directory(nodes.views)
-    setting = "appendonly" if with_aof else "save"
 
     def is_off(value: str) -> bool:
         return value in ("", "no")  # save "", or appendonly no
@@ -184,6 +188,7 @@ def _node_timeout(nodes: _Nodes) -> Iterator[Problem]:
     def always(old: str, new: str) -> bool:
         return True
 
+    # Skip a node that was lowered without a mark, because its original timeout is unknown.
     with_own_timeout = (
         name for name, settings in nodes.settings.items() if not is_lowered_without_mark(settings)
     )
@@ -193,7 +198,9 @@ def _node_timeout(nodes: _Nodes) -> Iterator[Problem]:
 
 def _full_coverage(nodes: _Nodes) -> Iterator[Problem]:
     def keeps_serving(old: str, new: str) -> bool:
-        return old == "yes" or nodes.views.served_slots == ALL_SLOTS
+        # Turning the setting off never stops a node from serving. Turning it on does if a slot is unserved.
+        turns_off = old == "yes"
+        return turns_off or nodes.views.served_slots == ALL_SLOTS
 
     effect = "only some nodes keep serving when a shard is down"
     return nodes.compare(_COVERAGE, nodes.views, effect, harmless=keeps_serving)

@@ -22,6 +22,7 @@ FILE_SETTINGS = ("dir", "dbfilename", "appenddirname", "appendfilename", "cluste
 
 def shared_file_warnings(views: Views) -> Iterator[Problem]:
     """Yield a warning for each group of nodes that may share a data file."""
+    # A group that shares both an RDB file and an AOF gets one warning. Each file is a pair (path, setting).
     files_by_names: dict[tuple[str, ...], list[tuple[str, str]]] = {}
     for neighbors in _by_directory(views):
         for names, path, setting in _shared_files(neighbors):

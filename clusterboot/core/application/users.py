@@ -184,8 +184,7 @@ def declared_users(nodes: Collection[Node]) -> set[str]:
     If the topology gives the nodes different logins, these are the users of all those logins.
     """
     logins = {node.auth or Auth() for node in nodes}
-    logins_differ = len(logins) > 1
-    if not logins_differ:
+    if len(logins) <= 1:
         return set()
     return {auth.username or "default" for auth in logins}
 
@@ -203,13 +202,13 @@ def definitions_line(node: str) -> str:
 
 def user_warnings(topology: Topology, views: Views, users: Mapping[str, Users]) -> Iterator[Problem]:
     """Yield the warnings about users that differ. `users` maps each node that could be asked to its users."""
-    for difference, names in _users_by_difference(topology, views, users).items():
+    for difference, usernames in _users_by_difference(topology, views, users).items():
         odd, verb, others = difference
         if verb is not None:
-            message = f"{with_verb(odd, verb)} {name_users(names)}, unlike {name_group(others)}, so "
+            message = f"{with_verb(odd, verb)} {name_users(usernames)}, unlike {name_group(others)}, so "
             message += "logins may work on only some nodes."
-        else:
-            message = f"the ACL rules of {name_users(names)} on {join_few(odd)} may differ from those on "
+        else:  # only a difference in the rules has no verb
+            message = f"the ACL rules of {name_users(usernames)} on {join_few(odd)} may differ from those on "
             message += f"{name_group(others)}."
         hint = "give all nodes the same users, with ACL SETUSER "
         hint += "and in the config file or aclfile. To see the definitions, run:"
@@ -220,28 +219,28 @@ def user_warnings(topology: Topology, views: Views, users: Mapping[str, Users]) 
 
 
 def _users_by_difference(
-    topology: Topology, views: Views, users: Mapping[str, Users]
+    topology: Topology, views: Views, users_by_node: Mapping[str, Users]
 ) -> dict[_Difference, list[str]]:
     """Return the names of the users that differ, grouped by the difference. Retiring nodes are not blamed."""
-    nodes = [node for node in topology.nodes if node.name in users]
+    nodes = [node for node in topology.nodes if node.name in users_by_node]
     declared = declared_users(nodes)
     by_login = group_pairs((node.auth, node.name) for node in nodes)
-    all_users = {user for node_users in users.values() for user in node_users}
+    usernames = {username for users in users_by_node.values() for username in users}
     differences: dict[_Difference, list[str]] = {}
-    for user in sorted(all_users):
-        if user in declared:
+    for username in sorted(usernames):
+        if username in declared:
             # Such a user has to be the same only on nodes with the same login.
             groups = list(by_login.values())
         else:
-            all_nodes = list(users)
+            all_nodes = list(users_by_node)
             groups = [all_nodes]
         for group in groups:
-            user_by_node = {name: users[name].get(user) for name in group}
-            for odd, verb, others in _differences(user_by_node, views):
-                staying = tuple(name for name in odd if name not in topology.leaving)
-                if staying:
-                    difference = (staying, verb, tuple(others))
-                    differences.setdefault(difference, []).append(user)
+            definitions = {name: users_by_node[name].get(username) for name in group}
+            for odd, verb, others in _differences(definitions, views):
+                blamed = tuple(name for name in odd if name not in topology.leaving)
+                if blamed:
+                    difference = (blamed, verb, tuple(others))
+                    differences.setdefault(difference, []).append(username)
     return differences
 
 
@@ -254,10 +253,11 @@ def _differences(
     nodes_without_user = [name for name in user_by_node if name not in present]
     if nodes_with_user and nodes_without_user:
         yield nodes_without_user, "lacks", nodes_with_user
-    is_enabled = {name: user.enabled for name, user in present.items()}
-    for odd, others in odd_groups(is_enabled, views):
-        verb = "has enabled" if is_enabled[odd[0]] else "has disabled"
+    on_or_off = {name: user.enabled for name, user in present.items()}
+    for odd, others in odd_groups(on_or_off, views):
+        verb = "has enabled" if present[odd[0]].enabled else "has disabled"
         yield odd, verb, others
+    # Compare passwords and rules only between the nodes on which the user is enabled.
     enabled = {name: user for name, user in present.items() if user.enabled}
     passwords = {name: user.passwords for name, user in enabled.items()}
     for odd, others in odd_groups(passwords, views):

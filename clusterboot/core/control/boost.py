@@ -139,6 +139,7 @@ class Boost:
         await self.adapt_timeouts(answer_seconds, away=())
         if not any(DISKLESS_LOAD in original for original in self._lowered.values()):
             del self._low_values[DISKLESS_LOAD]  # the report lists only what was changed
+        # `in_effect` is from before `adapt_timeouts`, which may have raised the timeout.
         return max(*in_effect, self.high_timeout_ms / 1000)
 
     async def lower_again(self, views: Iterable[View]) -> None:
@@ -148,7 +149,10 @@ class Boost:
             await asyncio.gather(*(self._lower(view, self._lowered, timeout_ms) for view in views))
 
     async def _lower(self, view: View, originals: dict[str, Settings], timeout_ms: float) -> float:
-        """Lower one node and record it in `originals`; return its node timeout now in effect, in seconds."""
+        """Lower one node and record it in `originals`; return its node timeout now in effect, in seconds.
+
+        `originals` is either `self._lowered` or `self._borrowed`.
+        """
         try:
             # Read all values in one command and set them in one, because another run may be changing them.
             current, _ = await self._configurator.read(view.name)
@@ -239,7 +243,7 @@ class Boost:
             if to_int(original[NODE_TIMEOUT]) > current_ms:
                 below_original.append(name)
         in_effect = await self._set_timeouts(below_original, relaxed_ms)
-        if all(ms == _TIMEOUT_NOT_SET for ms in in_effect):
+        if all(ms == _TIMEOUT_NOT_SET for ms in in_effect):  # also if no node was asked, or none answered
             return None
         self._low_values[NODE_TIMEOUT] = str(relaxed_ms)
         return max(in_effect) / 1000
@@ -248,7 +252,7 @@ class Boost:
         """Call `_set_timeout` for several nodes; return the results from those that answered."""
         in_effect = await asyncio.gather(*(self._set_timeout(name, timeout_ms) for name in names))
         answered = {name: ms for name, ms in zip(names, in_effect, strict=True) if ms is not None}
-        self._too_low -= answered.keys()
+        self._too_low -= answered.keys()  # a node that answered is not retried, even if it was left unchanged
         return list(answered.values())
 
     async def lower_new_primaries(self, views: Iterable[View]) -> list[str]:
@@ -302,14 +306,14 @@ class Boost:
         with suppress(NodeFailed, TimeoutError):
             async with asyncio.timeout(_SET_TIMEOUT_SECONDS):
                 current, _ = await self._configurator.read(name)
-                current_ms = current.get(NODE_TIMEOUT, "")
+                current_ms = current.get(NODE_TIMEOUT, "")  # as text, like the values in `_last_timeout`
                 set_by_a_run = borrowed.is_boost_timeout(current_ms) or current_ms == self._last_timeout[name]
                 if decode_mark(current) is None or not set_by_a_run:
                     return _TIMEOUT_NOT_SET
                 self._last_timeout[name] = wanted[NODE_TIMEOUT]
                 _, refused = await self._configurator.write(name, wanted)
                 return _TIMEOUT_NOT_SET if refused else int(wanted[NODE_TIMEOUT])
-        return None
+        return None  # the node did not reply
 
     async def skip(self, reason: str, views: Mapping[str, View]) -> float:
         """Skip the boost for `reason`; return the node timeout now in effect, in seconds.
@@ -325,6 +329,7 @@ class Boost:
                 async with asyncio.timeout(_EARLY_REVERT_SECONDS):
                     await reverter.run()
             self._record_reverted(reverter)
+            # `views` predate the revert. A reverted node now has the original timeout that its mark held.
             for name in reverter.reverted:
                 original = decode_mark(views[name].config) or {}
                 original_ms = to_int(original.get(NODE_TIMEOUT, ""))
@@ -366,7 +371,7 @@ class Boost:
         await asyncio.gather(*(self._borrow(name, slot_stats, options) for name in names))
 
     async def _borrow(self, name: str, slot_stats: str, options: Mapping[str, bool]) -> None:
-        current, _ = await self._configurator.read(name)
+        current, _ = await self._configurator.read(name)  # empty if the node does not show its settings
         original = borrowed.originals_to_pin(current, slot_stats=bool(slot_stats), **options)
         if current and not original:
             return  # there is nothing to override
@@ -426,6 +431,7 @@ class Boost:
             helper_retries = self._helper is not None and self._has_own_changes()
             self.revert_problem = not_reverted_problem(reasons, self._borrowed, helper_retries=helper_retries)
             return
+        # None of the reverter's nodes is lowered any longer. They stay in `_left_lowered` for `report`.
         for name in reverter.names:
             if name in self._left_lowered:
                 self._left_lowered[name] = False

@@ -52,13 +52,12 @@ def not_reverted_problem(
     reasons: Mapping[str, str], originals: Mapping[str, Settings], *, helper_retries: bool
 ) -> Problem:
     """Return the problem for nodes that were not reverted; `reasons` says why, by node."""
-    name, reason = next(iter(reasons.items()))
-    hint = f"run '{UP}' to restore the settings"
     if helper_retries:
-        advice_to_wait = (
-            f"wait while a helper process retries; if '{STATUS}' still reports the problem afterward"
-        )
-        hint = f"{advice_to_wait}, {hint}"
+        hint = f"wait while a helper process retries; if '{STATUS}' still reports the problem afterward, "
+        hint += f"run '{UP}' to restore the settings"
+    else:
+        hint = f"run '{UP}' to restore the settings"
+    name, reason = next(iter(reasons.items()))  # the first node's reason and settings stand for all nodes
     # If the node is not in `originals`, its timers were lowered. An empty value is enough for that case,
     # because `describe_borrowed` needs only the setting's name.
     original = originals.get(name, {NODE_TIMEOUT: ""})

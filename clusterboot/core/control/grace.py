@@ -60,6 +60,7 @@ async def revert_on_failure(
             await reverting
         except (asyncio.CancelledError, Interrupted) as interruption:
             final_error = interruption  # by now, reverting has done all that it can
+        # Chain to the original cause and not to `error`, because this may raise `error` itself.
         raise with_revert_problem(boost, final_error) from error.__cause__
 
 
@@ -70,7 +71,7 @@ async def revert_within_grace(boost: Boost) -> None:
     """
     has_already_failed = boost.revert_problem is not None
     if has_already_failed:
-        return
+        return  # an earlier revert has failed, and its problem is the one to report
     if not boost.must_revert:
         boost.stop_idle_helper()  # the helper may be running, because it starts before anything is lowered
         return
