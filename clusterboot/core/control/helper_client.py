@@ -50,9 +50,8 @@ class HelperClient:
         self._max_silence_seconds = seconds
         self._heartbeats = heartbeats
         self._heartbeat_task: asyncio.Task[None] | None = None
-        # The helper is in `_launched` from `launch` until `start`, and in `_process` once it is ready.
-        self._process: subprocess.Popen[bytes] | None = None
-        self._launched: subprocess.Popen[bytes] | None = None
+        self._launched: subprocess.Popen[bytes] | None = None  # the helper, from `launch` until `start`
+        self._process: subprocess.Popen[bytes] | None = None  # the same helper, once it is ready
 
     def launch(self) -> None:
         """Launch the helper early, so that it can start up while this process is still loading modules.
@@ -97,7 +96,7 @@ class HelperClient:
 
     async def _send_heartbeats(self, descriptor: int) -> None:
         """Send heartbeats to the helper until it exits."""
-        with suppress(OSError):
+        with suppress(OSError):  # the write fails once the helper has exited
             while True:
                 await asyncio.sleep(min(_HEARTBEAT_SECONDS, self._max_silence_seconds / 4))
                 os.write(descriptor, HEARTBEAT)

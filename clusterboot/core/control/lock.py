@@ -122,10 +122,10 @@ class Lock:
     async def acquire(self) -> None:
         """Take the lock. Raises Refused if another run is active, and NodeFailed if a node is away."""
         for node in self.nodes:
-            acquired = await self._acquire(node)
-            if not acquired:
-                # This run is not allowed to list the connections on this node, so keep only the earlier nodes
-                # as arbiters. The name is already set on those nodes, so other runs can still see this run.
+            may_list_connections = await self._acquire(node)
+            if not may_list_connections:
+                # Keep only the earlier nodes as arbiters. The name is already set on those nodes, so other
+                # runs can still see this run.
                 position = self.nodes.index(node)
                 self.nodes = self.nodes[:position]
                 break
@@ -174,22 +174,33 @@ class Lock:
         return name == self._connection_name("moves")
 
     async def _acquire(self, node: str) -> bool:
-        """Set the name on one node. If the ACL user cannot list connections, warn and return False."""
-        for state in ("wants", "moves"):
-            for attempt in range(_ATTEMPTS):
-                clients = await self._set_name_and_list_runs(node, state)
-                if clients is None:
-                    return False
-                rivals = clients_with_priority(clients, self.token, state)
-                if not rivals:
-                    break  # on to the next state
-                is_last_attempt = attempt == _ATTEMPTS - 1
-                if state == "moves" or is_last_attempt:
-                    problem = await self._rival_refusal(node, rivals[0])
-                    raise Refused(problem)
-                self.waited = True
-                await asyncio.sleep(_RETRY_SECONDS)
-        return True
+        """Take the lock on one node and return True. Raises Refused if another run has priority.
+
+        If the ACL user cannot list connections, warn and return False.
+        """
+        if not await self._enter_state(node, "wants", attempts=_ATTEMPTS):
+            return False
+        return await self._enter_state(node, "moves", attempts=1)
+
+    async def _enter_state(self, node: str, state: State, attempts: int) -> bool:
+        """Set `state` on a node and check for rivals, up to `attempts` times.
+
+        Returns and raises like `_acquire`.
+        """
+        attempts_left = attempts
+        while True:
+            clients = await self._set_name_and_list_runs(node, state)
+            if clients is None:
+                return False
+            rivals = clients_with_priority(clients, self.token, state)
+            if not rivals:
+                return True
+            attempts_left -= 1
+            if attempts_left == 0:
+                problem = await self._rival_refusal(node, rivals[0])
+                raise Refused(problem)
+            self.waited = True
+            await asyncio.sleep(_RETRY_SECONDS)
 
     async def _rival_refusal(self, node: str, rival: Client) -> Problem:
         """Return the refusal that describes `rival`'s run.
@@ -250,7 +261,7 @@ async def _keep_alive(lock: Lock) -> AsyncIterator[None]:
     refusals: list[Refused] = []  # from the tasks that have noticed another run
     assert block_task is not None, "this is part of a task"
 
-    async def keep_alive(node: str) -> None:
+    async def cancel_block_on_takeover(node: str) -> None:
         try:
             await lock.keep_alive(node)
         except Refused as refused:
@@ -258,12 +269,13 @@ async def _keep_alive(lock: Lock) -> AsyncIterator[None]:
                 block_task.cancel()
             refusals.append(refused)
 
-    tasks = [asyncio.ensure_future(keep_alive(node)) for node in lock.nodes]
+    tasks = [asyncio.ensure_future(cancel_block_on_takeover(node)) for node in lock.nodes]
     try:
         yield
     except BaseException as error:
         if not refusals:
             raise
+        # Take back the cancellation from above, and raise the refusal in its place.
         other_cancellations = block_task.uncancel()
         if other_cancellations:  # a signal also arrived, so the block was canceled twice
             raise

@@ -114,8 +114,8 @@ class Saver:
         by_host = group_pairs((disk.view.ip, disk) for disk in disks if disk.needs_bgsave)
         saves = [save_in_turn(neighbors) for neighbors in by_host.values()]
         rewrites = [finish_aof(disk) for disk in disks if disk.has_aof]
-        jobs = [_problems_of(work) for work in saves + rewrites]
-        problems_per_job = await asyncio.gather(*jobs)
+        jobs = saves + rewrites
+        problems_per_job = await asyncio.gather(*(_problems_of(job) for job in jobs))
         self._report(Note(""))  # clears the last note about a save
         if rejected:
             self._warn([unsaved_keys.rejected_save_warning(rejected, self._fleet.tls)])
@@ -133,11 +133,11 @@ class Saver:
             await wait_for_replicas(self._fleet, primary, Views({view.name: view}))
         except NodeFailed as failed:
             [problem] = failed.problems
-            if problem.cause is Cause.OTHER:
-                # Replace the hint. The original hint says how to resume a slot move, but each clusterboot
-                # command resumes in its own way.
-                raise NodeFailed(problem.with_hint(f"check the shard with '{STATUS}'")) from failed
-            raise
+            if problem.cause is not Cause.OTHER:
+                raise
+            # Typically the replica lags or a role has changed. The original hint says how to resume a slot
+            # move. Replace it, because each clusterboot command resumes in its own way.
+            raise NodeFailed(problem.with_hint(f"check the shard with '{STATUS}'")) from failed
 
     async def _run_bgsave(self, disk: Persistence) -> bool:
         """Save a node. Returns False if it does not allow BGSAVE."""
@@ -146,12 +146,12 @@ class Saver:
             # Let any running save finish, and then start a new one. The running save may have begun before
             # the keys arrived.
             await wait_for_saves(self._fleet, disk.view, self._report)
-            server_info, reply = await self._fleet.ask(name, ("INFO", "server"), ("BGSAVE",))
-            if isinstance(reply, Rejected):
-                if reply.denied_or_unknown:
+            server_info, bgsave_reply = await self._fleet.ask(name, ("INFO", "server"), ("BGSAVE",))
+            if isinstance(bgsave_reply, Rejected):
+                if bgsave_reply.denied_or_unknown:
                     return False
                 await self._check_node(disk)  # raises if a restart or a full sync explains the rejection
-                is_busy = "in progress" in reply or "Another child" in reply
+                is_busy = "in progress" in bgsave_reply or "Another child" in bgsave_reply
                 if not is_busy:
                     raise NodeFailed(unsaved_keys.failed_save_problem(disk))  # it could not fork
                 await asyncio.sleep(POLL_SECONDS)
@@ -189,9 +189,10 @@ class Saver:
         return fields
 
 
-async def _problems_of(work: Awaitable[None]) -> Sequence[Problem]:
+async def _problems_of(job: Awaitable[None]) -> Sequence[Problem]:
+    """Run `job`, and return its problems instead of raising NodeFailed, so that the other jobs can finish."""
     try:
-        await work
+        await job
     except NodeFailed as failed:
         return failed.problems
     return ()

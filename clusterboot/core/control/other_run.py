@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Collection, Iterable, Iterator
-from contextlib import suppress
 
 from clusterboot.core.control.lock import find_other_run
 from clusterboot.core.diagnosis.priority import is_hidden
@@ -74,10 +73,12 @@ async def other_run_warning(
         hint = "wait for it to finish"
     else:
         return None
-    with suppress(NodeFailed, TimeoutError):
-        give_up_at = min(until, now() + _QUERY_SECONDS)
+    give_up_at = min(until, now() + _QUERY_SECONDS)
+    try:
         async with asyncio.timeout_at(give_up_at):
             refusal = await find_other_run(fleet, views)
-            if refusal:
-                return refusal.with_hint(hint)._replace(exit=Exit.DONE)  # as a warning
-    return None
+    except (NodeFailed, TimeoutError):
+        return None
+    if refusal is None:
+        return None
+    return refusal.with_hint(hint)._replace(exit=Exit.DONE)  # as a warning

@@ -48,7 +48,7 @@ async def wait_for_replicas(fleet: Asker, target: View, views: Views) -> float:
     fields = await read_replication(fleet, target.name)
     if fields.get("role") != "master":
         raise role_changed_error(target.name, role="a primary")
-    primary = replace(target, info=fields)
+    primary = replace(target, info=fields)  # `target` with its current offset
     waits = [_wait_for_replica(fleet, primary, replica, _STALL_SECONDS) for replica in replicas]
     caught_up = await asyncio.gather(*waits)
     if not any(caught_up):  # all of them have left the shard

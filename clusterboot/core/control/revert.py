@@ -86,6 +86,8 @@ class Configurator:
             for key, value in settings.items():
                 words += [key, value]
             sets = [("CONFIG", "SET", *words)]
+        # Send the CONFIG SETs and read the settings back. Only those values show whether it worked.
+        # `replies` has the replies to the CONFIG SETs, and only adds detail to the reason for a failure.
         current, replies = await self.read(name, ahead=sets)
         wrong = next((key for key, value in settings.items() if current.get(key) != value), None)
         if wrong is None:
@@ -240,10 +242,11 @@ class Reverter:
         pause = self._pause_seconds
         while self._pending() or self._unreachable:
             await self._revert(self.names, borrowed.timeout_to_revert)
-            if dead_at is None:
+            if dead_at is None:  # the first round: the time counts from when the timeouts were reverted
                 # Servers clear a live primary's fail flag after twice the node timeout
                 # (clearNodeFailureIfNeeded). So a primary that keeps the flag for longer is dead.
                 dead_at = now() + 2 * self._longest_timeout() + 1.0
+            # Any poll or revert may change what is pending, so `_pending` is called again each time.
             if self._pending():
                 await self._poll(self.names, with_peers=not self._is_stable())
             safe = self.names if now() >= dead_at else self._safe_nodes()
@@ -306,6 +309,7 @@ class Reverter:
         Such a node is not waiting for its shard's data, and is not the replica of a failing primary.
         """
         unsynced = self._unsynced_nodes()
+        # Unlike `_is_stable`, this considers only the nodes that answer.
         if all(state.stable for state in self._states.values()):
             return [name for name in self.names if name not in unsynced]
         failing = set()
@@ -362,8 +366,8 @@ class Reverter:
     async def _repair_marks(self) -> None:
         """Repair the mark of each node that this run has lowered, if that mark is no longer valid."""
         remaining = self._states.keys() - set(self.reverted)
-        unmarked = {}
-        repairs = {}
+        unmarked = {}  # the original values of each node that has lost its mark
+        repairs = {}  # the values to set on each such node
         for name in self._lowered.keys() & remaining:
             state = self._states[name]
             if state.saved_values is None:
@@ -397,6 +401,7 @@ class Reverter:
             if rejection is not None:
                 self._rejections[name] = rejection
             self._states[name] = self._states[name]._replace(settings=settings)
+            # The node is reverted once its mark is gone.
             if decode_mark(settings) is None and rejection is None:
                 self.reverted.append(name)
 

@@ -66,7 +66,7 @@ def commands_after_reset(disk: Persistence) -> list[Command]:
     # promoted and still needs its functions. If such a node is reset, rewriting its files drops them instead.
     if disk.has_functions and not disk.view.key_count:
         commands.append(FLUSH_FUNCTIONS)
-    for command_name in disk.commands_after_reset:
+    for command_name in disk.commands_after_reset:  # SAVE or BGREWRITEAOF, which take no arguments
         commands.append((command_name,))
     return commands
 
@@ -108,8 +108,8 @@ async def _wait_while(
         has_advanced = deadline.note_progress(*counters)
         if has_advanced:
             note_progress()  # for the deadline of the whole run
-        keeps_failing = fields.get("aof_last_bgrewrite_status") == "err" and not is_saving(fields)
-        if keeps_failing and deadline.idle_seconds > _RETRY_SECONDS:
+        awaits_aof_retry = fields.get("aof_last_bgrewrite_status") == "err" and not is_saving(fields)
+        if awaits_aof_retry and deadline.idle_seconds > _RETRY_SECONDS:
             raise NodeFailed(failed_aof_problem(view.name))
         if deadline.expired:
             waited = duration(_STUCK_SECONDS)
@@ -147,11 +147,11 @@ async def persist(
 
     if commands:
         await poll_while(send_and_check_busy)
-    required_command = REWRITE_AOF if disk.has_aof else SAVE
+    required_command = REWRITE_AOF if disk.has_aof else SAVE  # writes the file that is loaded at startup
     if required_command in rejected:
         return [outdated_disk_warning(disk, f"it rejected {required_command}", fleet.tls)]
     if REWRITE_AOF not in commands:
-        return ()
+        return ()  # only a rewrite continues in the background
     fields = await wait_for_saves(fleet, view, report)
     if fields.get("aof_last_bgrewrite_status") == "err":
         problem = outdated_disk_warning(disk, "the rewrite of its AOF failed", fleet.tls)

@@ -127,10 +127,7 @@ class BusView:
         self.capped = False
         self._read_lines()
         self._add_one_sided_gaps()
-        for node, peer in self.met:
-            have_views = node in self._bit and peer in self._bit
-            if have_views and not self._lists_peer(node, peer):
-                self._add_if_new(Gap(node=node, peer=peer, kind="met", address=self.bus_endpoint(peer)))
+        self._add_met_gaps()
 
     def peers_seen_by(self, node: str) -> list[str]:
         """Return the other nodes that a node sees."""
@@ -182,11 +179,16 @@ class BusView:
     def _lists_peer(self, node: str, peer: str) -> bool:
         return bool(self._lists[node] & self._bit[peer])
 
-    def _read_lines(self) -> None:
+    def _name_by_listed_address(self) -> dict[Endpoint, str]:
         name_by_address: dict[Endpoint, str] = {}
         for name in self.names:
             for address in listed_addresses(self.nodes[name], self.views[name]):
                 name_by_address.setdefault(address, name)
+        return name_by_address
+
+    def _read_lines(self) -> None:
+        """Fill the bit masks from each node's CLUSTER NODES, and add the gaps that its lines show."""
+        name_by_address = self._name_by_listed_address()
         # Each node gets a row with one binary digit per peer. The row is then converted to a bit mask. The
         # first node has the lowest bit, so its column is the last one.
         # Equal CLUSTER NODES lines share one `Peer` object. So the column of a healthy line is cached by the
@@ -218,12 +220,17 @@ class BusView:
             self._lists[name] = self._sees[name]
             for peer, _line in unhealthy:
                 self._lists[name] |= self._bit[peer]
-            if len(unhealthy) > _MAX_GAPS:
-                self.capped = True
-            for peer, line in unhealthy[:_MAX_GAPS]:
-                address = self._gap_address(name, peer, line)
-                self._add_if_new(Gap(node=name, peer=peer, kind=_gap_kind(line), address=address))
+            self._add_unhealthy_gaps(name, unhealthy)
+            # A handshake line is not healthy, so it is never cached.
             self._add_handshakes(name, uncached_lines, name_by_address)
+
+    def _add_unhealthy_gaps(self, name: str, unhealthy: list[tuple[str, Peer]]) -> None:
+        """Add a gap for each peer that `name` lists but does not see. `unhealthy` has (peer, line) pairs."""
+        if len(unhealthy) > _MAX_GAPS:
+            self.capped = True
+        for peer, line in unhealthy[:_MAX_GAPS]:
+            address = self._gap_address(name, peer, line)
+            self._add_if_new(Gap(node=name, peer=peer, kind=_gap_kind(line), address=address))
 
     def _add_handshakes(
         self, name: str, lines: Iterable[Peer], name_by_address: Mapping[Endpoint, str]
@@ -242,21 +249,29 @@ class BusView:
             self._add_if_new(Gap(node=name, peer=peer, kind="handshake", address=address))
 
     def _add_one_sided_gaps(self) -> None:
+        """Add a gap for each peer that sees a node, while that node does not even list the peer."""
         with_gaps = {gap.node for gap in self.gaps.values()}
-        active = 0  # the nodes that see any peer
+        seeing_any_peer = 0  # a mask of nodes
         for name, mask in self._sees.items():
             if mask:
-                active |= self._bit[name]
+                seeing_any_peer |= self._bit[name]
         for name in self.names:
             # Skip a node that sees any peer, because it learns of the other peers by gossip. Also skip a node
             # that already has a gap, because that gap explains why the node does not list its peers.
             if self._sees[name] or name in with_gaps:
                 continue
-            unlisted = active & ~self._lists[name] & ~self._bit[name]
+            unlisted = seeing_any_peer & ~self._lists[name] & ~self._bit[name]
             for other in names_in(unlisted, self.names):
                 if self._sees[other] & self._bit[name]:
                     address = self.bus_endpoint(other)
                     self._add_if_new(Gap(node=name, peer=other, kind="one-sided", address=address))
+
+    def _add_met_gaps(self) -> None:
+        """Add a gap for each accepted MEET whose sender still does not list the receiver."""
+        for node, peer in self.met:
+            have_views = node in self._bit and peer in self._bit  # only nodes with a view have a bit
+            if have_views and not self._lists_peer(node, peer):
+                self._add_if_new(Gap(node=node, peer=peer, kind="met", address=self.bus_endpoint(peer)))
 
     def _gap_address(self, name: str, other: str, line: Peer) -> Endpoint:
         if not line.ip:  # the node does not know its peer's address

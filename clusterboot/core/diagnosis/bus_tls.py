@@ -30,11 +30,11 @@ def _bus_addresses(view: View) -> tuple[Endpoint, Endpoint] | None:
     """Return the bus address that a node announces, and the address it would use with tls-cluster flipped."""
     tls = bus_has_tls(view)
     announced = default_bus_port(view, tls=tls)
-    other = default_bus_port(view, tls=not tls)
-    knows_both_ports = announced != 0 and other != 0
-    if not _derives_port(view) or not knows_both_ports:
-        return None
-    return Endpoint(view.ip, announced), Endpoint(view.ip, other)
+    flipped = default_bus_port(view, tls=not tls)
+    knows_both_ports = announced != 0 and flipped != 0
+    if _derives_port(view) and knows_both_ports:
+        return Endpoint(view.ip, announced), Endpoint(view.ip, flipped)
+    return None
 
 
 def possible_bus_addresses(bus: BusView) -> Iterator[Endpoint]:
@@ -52,13 +52,13 @@ def old_ports(bus: BusView, evidence: Evidence) -> dict[str, int]:
         addresses = _bus_addresses(view)
         if addresses is None:
             continue
-        announced, other = addresses
+        announced, flipped = addresses
         announced_probe = evidence.ports.get(announced)
         # The node's own line in CLUSTER NODES keeps the old port until another CONFIG SET updates it.
-        lists_other = view.me.bus_port == other.port and announced_probe != "open"
-        listens_at_other = announced_probe == "refused" and evidence.ports.get(other) == "open"
-        if lists_other or listens_at_other:
-            ports[name] = other.port
+        own_line_has_flipped = view.me.bus_port == flipped.port and announced_probe != "open"
+        listens_at_flipped = announced_probe == "refused" and evidence.ports.get(flipped) == "open"
+        if own_line_has_flipped or listens_at_flipped:
+            ports[name] = flipped.port
     return ports
 
 
@@ -118,13 +118,17 @@ def enable_tls_remedy(views: Mapping[str, View], old: Mapping[str, int], evidenc
         has_tls = evidence.tls.get(name, bus_has_tls(view))
         if not has_tls:
             plaintext[name] = view
-    ports = {name: view.me.bus_port for name, view in plaintext.items() if _derives_port(view)}
-    ports |= old
+    # These nodes must keep announcing the bus port that they listen on, whatever tls-cluster says.
+    ports_to_pin = {name: view.me.bus_port for name, view in plaintext.items() if _derives_port(view)}
+    ports_to_pin |= old
     # Set tls-replication at runtime only on Redis before 7.2. A newer server would keep dialing its primary's
     # plaintext port, so it gets the setting from its config file at its next restart.
-    old_redis = (name for name, view in views.items() if syncs_by_tls_cluster(view))
-    needs_tls_replication = [name for name in old_redis if views[name].config.get("tls-replication") == "no"]
-    commands = config_set_lines({name: {ANNOUNCE_BUS_PORT: port} for name, port in ports.items()})
+    needs_tls_replication = [
+        name
+        for name, view in views.items()
+        if syncs_by_tls_cluster(view) and view.config.get("tls-replication") == "no"
+    ]
+    commands = config_set_lines({name: {ANNOUNCE_BUS_PORT: port} for name, port in ports_to_pin.items()})
     commands += config_set_lines({name: {"tls-replication": "yes"} for name in needs_tls_replication})
     commands += config_set_lines({name: {"tls-cluster": "yes"} for name in plaintext})
     server_steps = None

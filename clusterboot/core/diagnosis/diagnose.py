@@ -32,10 +32,12 @@ def diagnose(bus: BusView, findings: Findings, evidence: Evidence) -> tuple[Prob
     lasting_gaps = (gap for pair, gap in bus.gaps.items() if pair not in evidence.healed)
     gaps = [gap for gap in lasting_gaps if not is_explained(gap.node, gap.peer)]
     shown_bans = islice(banned.items(), MAX_PER_KIND)
+    # `causes` has what this function finds. The causes that were already known are in `findings.causes`.
     causes = [wrong_address.forgotten_problem(bus, evidence, peer, nodes) for peer, nodes in shown_bans]
     causes += [wrong_address.reset_problem(names, cause) for cause, names in reset_by_cause.items()]
     causes += explain_gaps(bus, gaps, evidence)
     some_gap_healed = any(pair in bus.gaps for pair in evidence.healed)
+    # Blame a missing MEET only if nothing else explains separate groups. A healed gap does: it was temporary.
     if not causes and not some_gap_healed:
         causes = _not_met_problems(bus)
     # Do not report a forgotten replica as out of sync, because that is only a consequence. Its peers keep
@@ -55,16 +57,16 @@ def _banned_pairs(bus: BusView, evidence: Evidence, banned: Mapping[str, list[st
     # Assume that every node that ran CLUSTER FORGET bans the forgotten node. Even a node that lists the
     # forgotten node right now may be about to drop it again. But skip a node whose own bus port was probed
     # and is not open.
-    banning = set()
+    assumed_to_ban = set()
     for name in evidence.ran_forget:
         probe = evidence.ports.get(bus.bus_endpoint(name))
         may_be_reachable = probe is None or probe == "open"  # None if the port was not probed
         if may_be_reachable:
-            banning.add(name)
+            assumed_to_ban.add(name)
     pairs = set()
-    for peer, rejecting in banned.items():
-        for node in banning.union(rejecting):
-            pairs.add(frozenset((node, peer)))
+    for forgotten, known_to_ban in banned.items():
+        for node in assumed_to_ban.union(known_to_ban):
+            pairs.add(frozenset((node, forgotten)))
     return pairs
 
 

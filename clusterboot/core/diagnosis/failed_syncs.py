@@ -25,6 +25,7 @@ def extra_syncs(stats: BufferStats, views: Views, since: int | None = 0) -> int:
 
     `since` is an earlier value of the primary's sync_full counter, and only later syncs are counted. With 0,
     all syncs are counted. None means that the earlier value is unknown, and the result is then 0.
+    The result is negative if there were fewer syncs than replicas.
     """
     primary_id = views[stats.primary].id
     if since is None:
@@ -42,7 +43,7 @@ def has_frozen(info: Mapping[str, str], delay: int) -> bool:
     """
     longest_microseconds = to_int(info.get("eventloop_duration_max", ""))  # in INFO debug, since Redis 7.2
     longest_whole_seconds = longest_microseconds // 1_000_000
-    if longest_whole_seconds != _FREEZE_SECONDS:
+    if longest_whole_seconds != _FREEZE_SECONDS:  # a shorter or a longer stall has some other cause
         return False
     down_seconds = info.get("master_link_down_since_seconds", "")
     never_up = down_seconds == "-1"
@@ -52,7 +53,8 @@ def has_frozen(info: Mapping[str, str], delay: int) -> bool:
 def has_dropped_data(info: Mapping[str, str]) -> bool:
     """Whether a replica has received data from a primary, but has never completed a sync."""
     never_up = info.get("master_link_down_since_seconds") == "-1"
-    never_synced = never_up and info.get("slave_repl_offset") in ("0", "1")
+    has_initial_offset = info.get("slave_repl_offset") in ("0", "1")
+    never_synced = never_up and has_initial_offset
     return never_synced and to_int(info.get("total_net_repl_input_bytes", "")) > 0
 
 
