@@ -120,12 +120,13 @@ def announced_address_problem(bus: BusView, gaps: Sequence[Gap], evidence: Evide
     node = bus.nodes[name]
     # Omit the usual guess at the cause (`guess=False`), because this problem blames the address instead.
     symptom = symptom_text(gaps, evidence) + probe_note([gaps[0]], evidence, guess=False)
-    origin = "that the other nodes have for it"
     may_announce_ip = view.config.get("cluster-announce-ip") != ""  # also true if CONFIG is refused
     if node.announce and node.announce.host == address.host:
         origin = "announced in the topology"
     elif may_announce_ip:
         origin = "that it announces"
+    else:
+        origin = "that the other nodes have for it"
     message = (
         f"{cannot_reach_phrase(bus, gaps)} {name} at {address}, the address {origin}, although clusterboot "
         f"reached it at {Endpoint(view.ip, node.port)}: {symptom}."
@@ -155,13 +156,14 @@ def is_former_address(bus: BusView, gap: Gap) -> bool:
     announces never counts as old. If CONFIG is refused, the announced address is read from the peer's own
     line in CLUSTER NODES.
     """
+    if bus.met:
+        return False
     if gap.kind == "noaddr":
-        # The noaddr flag means that a different node answered at the peer's address.
-        return not bus.met
+        return True  # a different node answered at the peer's address
     node = bus.nodes[gap.peer]
     view = bus.views[gap.peer]
     link_is_lost = gap.kind in ("down", "fail?", "fail")
-    if not link_is_lost or bus.met or node.announce is not None:
+    if not link_is_lost or node.announce is not None:
         return False
     announced_ip = view.config.get("cluster-announce-ip", view.me.ip)
     return gap.address.host != announced_ip and gap.address != bus.bus_endpoint(gap.peer)
@@ -170,20 +172,20 @@ def is_former_address(bus: BusView, gap: Gap) -> bool:
 def moved_problem(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Problem:
     """Return the problem for nodes that their peers still dial at an old address."""
     names = peers_of(gaps)
-    tried = [gap for gap in gaps if gap.kind != "noaddr"]
     message = f"{with_verb(names, 'has')} changed address: {symptom_text(gaps, evidence)}."
-    if tried:
+    still_dialed = [gap for gap in gaps if gap.kind != "noaddr"]
+    if still_dialed:  # the old addresses are known, so use a message that shows them
         new_addresses = join_reached_addresses(bus, names)
         message = (
             f"{with_verb(names, 'is')} now at {new_addresses}, but the other nodes still try to reach "
-            f"{it_or_them(names)} at {_join_addresses(tried)}: {symptom_text(tried, evidence)}."
+            f"{it_or_them(names)} at {_join_addresses(still_dialed)}: {symptom_text(still_dialed, evidence)}."
         )
     hint = f"run '{UP}' to give the nodes each other's new addresses"
     step = None
     # Check whether a MEET has already failed to reconnect two moved nodes. A node that changed address must
     # have restarted, and a restart resets its counters. So any MEET in those counters was run after the
     # change, as an attempt to reconnect the node.
-    between_moved = (gap for gap in tried if gap.node in names)
+    between_moved = (gap for gap in still_dialed if gap.node in names)
     despite_meet = [
         gap for gap in between_moved if gap.node in evidence.ran_meet or gap.peer in evidence.ran_meet
     ]
@@ -267,25 +269,29 @@ def symptom_text(gaps: Sequence[Gap], evidence: Evidence, peer: str = "") -> str
     nodes = nodes_of(clearest)
     peers = peers_of(clearest)
     names = join_few(nodes)
-    peer = peer or it_or_them(peers)
+    target = peer or it_or_them(peers)  # a name, "it" or "them"
     if kind == "handshake":
         # Whether each gap's link is established. Gaps whose node does not report its links are left out.
         link_states = [is_established(gap, evidence) for gap in clearest if gap.node in evidence.links]
         if link_states and not any(link_states):
-            return f"CLUSTER LINKS on {names} shows no connection to {peer}"
+            return f"CLUSTER LINKS on {names} shows no connection to {target}"
         if link_states and all(link_states):
-            return f"{names} can connect to {peer} but {inflect('gets', nodes)} no reply (CLUSTER LINKS)"
-        return f"{names} {inflect('is', nodes)} stuck in a handshake with {peer} (CLUSTER NODES)"
-    peer_as_subject = "they" if peer == "them" else peer
-    symptoms = {
-        "noaddr": f"{names} no longer {inflect('has', nodes)} an address for {peer} (CLUSTER NODES)",
-        "down": f"{names} {inflect('has', nodes)} lost the link to {peer} (CLUSTER NODES)",
-        "one-sided": f"{peer_as_subject} {inflect('lists', peers)} {names}, but {names} "
-        f"{inflect('does', nodes)} not list {peer} (CLUSTER NODES on both)",
-        "met": f"{names} {inflect('was', nodes)} told to meet {peer} but {inflect('does', nodes)} not list "
-        f"{peer} (CLUSTER NODES)",
-    }
-    return symptoms.get(kind, f"{names} {inflect('lists', nodes)} {peer} as {kind} (CLUSTER NODES)")
+            return f"{names} can connect to {target} but {inflect('gets', nodes)} no reply (CLUSTER LINKS)"
+        return f"{names} {inflect('is', nodes)} stuck in a handshake with {target} (CLUSTER NODES)"
+    if kind == "noaddr":
+        return f"{names} no longer {inflect('has', nodes)} an address for {target} (CLUSTER NODES)"
+    if kind == "down":
+        return f"{names} {inflect('has', nodes)} lost the link to {target} (CLUSTER NODES)"
+    if kind in ("fail", "fail?"):
+        return f"{names} {inflect('lists', nodes)} {target} as {kind} (CLUSTER NODES)"
+    does = inflect("does", nodes)
+    if kind == "met":
+        was = inflect("was", nodes)
+        return f"{names} {was} told to meet {target} but {does} not list {target} (CLUSTER NODES)"
+    # The only kind left is "one-sided".
+    subject = "they" if target == "them" else target
+    lists = inflect("lists", peers)
+    return f"{subject} {lists} {names}, but {names} {does} not list {target} (CLUSTER NODES on both)"
 
 
 def probe_note(gaps: Sequence[Gap], evidence: Evidence, *, guess: bool = True) -> str:

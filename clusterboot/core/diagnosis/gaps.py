@@ -24,18 +24,26 @@ Rule = Callable[[BusView, Sequence[Gap], Evidence], Iterator[Explanation]]
 def explain_gaps(bus: BusView, gaps: Iterable[Gap], evidence: Evidence) -> list[Problem]:
     """Return one problem for each cause of `gaps`, broadest cause first."""
     position = {name: index for index, name in enumerate(bus.names)}
-    unexplained = sorted(gaps, key=lambda gap: (position[gap.peer], position[gap.node]))
+    ordered = sorted(gaps, key=lambda gap: (position[gap.peer], position[gap.node]))
+    problems, unexplained = _apply_rules(_RULES, bus, ordered, evidence)
+    # Limit the gaps that the fallback rules receive. A sample is enough to show the cause.
+    fallback_problems, _ = _apply_rules(_FALLBACK_RULES, bus, unexplained[:_MAX_GAPS], evidence)
+    return problems + fallback_problems
+
+
+def _apply_rules(
+    rules: Iterable[Rule], bus: BusView, gaps: list[Gap], evidence: Evidence
+) -> tuple[list[Problem], list[Gap]]:
+    """Apply `rules` in order. Return their problems, and the gaps that are still unexplained."""
     problems: list[Problem] = []
-    for rules in (_RULES, _FALLBACK_RULES):
-        for rule in rules:
-            explained: set[Gap] = set()
-            for problem, group in rule(bus, unexplained, evidence):
-                problems.append(problem)
-                explained.update(group)
-            unexplained = [gap for gap in unexplained if gap not in explained]
-        # Limit the gaps that the fallback rules receive. A sample is enough to show the cause.
-        unexplained = unexplained[:_MAX_GAPS]
-    return problems
+    unexplained = gaps
+    for rule in rules:
+        explained: set[Gap] = set()
+        for problem, group in rule(bus, unexplained, evidence):
+            problems.append(problem)
+            explained.update(group)
+        unexplained = [gap for gap in unexplained if gap not in explained]
+    return problems, unexplained
 
 
 def _just_reconnected(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Iterator[Explanation]:
@@ -113,13 +121,13 @@ def _announced_address(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) ->
 def _network_split(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Iterator[Explanation]:
     """Explain gaps in both directions between two or more groups of at least two nodes each."""
     groups = [group for group in bus.groups() if len(group) > 1]
-    group_by_name = {}  # the index of each node's group
-    for index, group in enumerate(groups):
+    group_number = {}  # by node
+    for number, group in enumerate(groups):
         for name in group:
-            group_by_name[name] = index
-    grouped = (gap for gap in gaps if gap.node in group_by_name and gap.peer in group_by_name)
-    across = [gap for gap in grouped if group_by_name[gap.node] != group_by_name[gap.peer]]
-    directions = {(group_by_name[gap.node], group_by_name[gap.peer]) for gap in across}
+            group_number[name] = number
+    grouped = (gap for gap in gaps if gap.node in group_number and gap.peer in group_number)
+    across = [gap for gap in grouped if group_number[gap.node] != group_number[gap.peer]]
+    directions = {(group_number[gap.node], group_number[gap.peer]) for gap in across}
     blocked_both_ways = all((there, here) in directions for here, there in directions)
     if across and blocked_both_ways:
         yield gap_problems.split_problem(groups, evidence), across
@@ -165,6 +173,7 @@ def _blocked_both_ways(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) ->
         reverse = gap_by_pair.get((gap.peer, gap.node))
         if reverse is not None and not gap_problems.is_handshake_stuck([gap, reverse], evidence):
             del gap_by_pair[gap.node, gap.peer]  # so that `reverse` does not report the same pair again
+            # The gaps are sorted by peer, so `reverse.node` comes first in the topology.
             yield gap_problems.both_ways_problem(first=reverse, second=gap, evidence=evidence), [gap, reverse]
 
 

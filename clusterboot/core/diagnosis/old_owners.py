@@ -38,17 +38,18 @@ def _reporters_by_lost_id(findings: Findings) -> dict[str, list[str]]:
     Such a node lists the lost member as the owner of slots, although other nodes serve all of those slots.
     """
     views = findings.usable_views
-    member_ids = findings.judge.names
+    topology_ids = findings.judge.names.keys()
     reporters: dict[str, list[str]] = {}
     for name, health in findings.verdict.nodes.items():
         if not health.stale or name not in views:
             continue
         view = views[name]
         for peer in view.peers:
-            # Consider only members that are waiting to be forgotten. Skip every other ID outside the
-            # topology, because it belongs to an unlisted node that may have keys and may come back.
-            if peer.id in member_ids or peer.id in health.unlisted:
+            if peer.id in topology_ids:
                 continue
+            if peer.id in health.unlisted:
+                continue  # an unlisted node may have keys and may come back
+            # What is left are the members that are waiting to be forgotten.
             if not peer.slots or peer.healthy:
                 continue
             unserved = peer.slots - views.served_slots

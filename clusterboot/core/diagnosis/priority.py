@@ -31,7 +31,8 @@ def prioritize(problems: Iterable[Problem]) -> tuple[Problem, ...]:
         for problem in by_rank[rank]:
             hides.update(problem.hides)
     top_rank = _rank(shown[0]) if shown else Urgency.WARNING
-    if any(problem.exit is Exit.NODE for problem in shown):
+    has_unreachable_node = any(problem.exit is Exit.NODE for problem in shown)
+    if has_unreachable_node:
         shown = [_without_release_advice(problem) for problem in shown]
     refused = any(_rank(problem) in (Urgency.CLONE, Urgency.REFUSAL) for problem in shown)
     return tuple(_defer_advice(top_rank, problem, refused=refused) for problem in shown)
@@ -62,7 +63,8 @@ def _defer_advice(top_rank: Urgency, problem: Problem, *, refused: bool) -> Prob
     """
     harmless = _rank(problem) is Urgency.WARNING and not problem.commands
     may_endanger_keys = top_rank is Urgency.KEYS_IN_DANGER and not harmless
-    too_early = top_rank is Urgency.SERVER_STEP and any(command != UP for command in problem.commands)
+    has_commands_besides_up = any(command != UP for command in problem.commands)
+    too_early = top_rank is Urgency.SERVER_STEP and has_commands_besides_up
     is_less_urgent = _rank(problem) is not top_rank
     if is_less_urgent and (may_endanger_keys or too_early):
         return problem.with_hint(None)

@@ -105,11 +105,11 @@ class Facts:
         # A replica that has lost its primary is expected to take over, so treat it like a primary that is
         # still waiting for its slots.
         takes_over = me.primary_id is not None and me.primary_id not in self.judge.names
-        is_primary = name not in target.primary_of and (takes_over or not me.is_replica)
-        if not is_primary:
-            return name in self.pending_replicas
-        assigned_so_far = target.places[name].slots - self.unserved
-        return me.slots == assigned_so_far
+        is_planned_primary = name not in target.primary_of
+        if is_planned_primary and (takes_over or not me.is_replica):
+            assigned_so_far = target.places[name].slots - self.unserved
+            return me.slots == assigned_so_far
+        return name in self.pending_replicas
 
 
 def with_reasons(verdict: Verdict, judge: Judge, views: Views, away: Mapping[str, Problem]) -> Verdict:
@@ -219,21 +219,10 @@ def _cannot_save_problem(names: Sequence[str], message: str) -> Problem:
 
 def _link_and_role_problems(facts: Facts) -> Iterator[Problem]:
     """Yield problems for each node that does not see a peer, or that lists a wrong role or wrong slots."""
-    off_plan = facts.off_plan
     repeating_line_ids = _repeating_line_ids(facts)
     for name, health in facts.nodes.items():
         yield from _link_problems(facts, name, health)
-        stale = list(health.stale)
-        if name in stale and facts.is_pending(name):
-            stale.remove(name)
-        # If this node only repeats what a peer says about itself, do not blame this node. The wrong line is
-        # that peer's problem.
-        some_peer_is_off_plan = any(other != name and other in off_plan for other in stale)
-        if some_peer_is_off_plan:
-            lines = (line for line in facts.views[name].peers if id(line) in repeating_line_ids)
-            repeated = {facts.judge.names[line.id] for line in lines}
-            repeated.discard(name)
-            stale = [other for other in stale if other not in repeated]
+        stale = _stale_to_report(facts, name, health, repeating_line_ids)
         about_one_peer = len(stale) == 1 and stale[0] != name
         peer = stale[0] if about_one_peer else None
         is_explained = name in facts.explained.nodes or peer in facts.explained.nodes
@@ -241,6 +230,22 @@ def _link_and_role_problems(facts: Facts) -> Iterator[Problem]:
             details = join_few(["itself" if other == name else other for other in stale])
             message = f"{name} lists roles or slots for {details} that differ from the plan."
             yield symptom("roles-disagree", message, node=name, peer=peer, hint=_GOSSIP_HINT)
+
+
+def _stale_to_report(facts: Facts, name: str, health: NodeHealth, repeating_line_ids: Set[int]) -> list[str]:
+    """Return the nodes in `health.stale`, except those for which the node `name` is not to blame."""
+    stale = list(health.stale)
+    if name in stale and facts.is_pending(name):
+        stale.remove(name)
+    some_peer_is_off_plan = any(other != name and other in facts.off_plan for other in stale)
+    if not some_peer_is_off_plan:
+        return stale
+    # If this node only repeats what a peer says about itself, do not blame this node. The wrong line is that
+    # peer's problem.
+    lines = (line for line in facts.views[name].peers if id(line) in repeating_line_ids)
+    repeated = {facts.judge.names[line.id] for line in lines}
+    repeated.discard(name)
+    return [other for other in stale if other not in repeated]
 
 
 def _repeating_line_ids(facts: Facts) -> set[int]:
@@ -306,16 +311,17 @@ def _replicas_missing(facts: Facts) -> Iterator[Problem]:
             pairs.append((name, primary))
     if not pairs:
         return
-    name, primary = pairs[0]
-    message = f"{name} is not a replica of {primary} yet."
+    first_replica, first_primary = pairs[0]
+    message = f"{first_replica} is not a replica of {first_primary} yet."
+    peer: str | None = first_primary
     if len(pairs) > 1:
         details = join_few([f"{name} of {primary}" for name, primary in pairs])
         message = f"{len(pairs)} nodes are not replicas of their primaries yet: {details}."
-    peer = primary if len(pairs) == 1 else None
+        peer = None
     yield symptom(
         "replicas-missing",
         message,
-        node=name,
+        node=first_replica,
         peer=peer,
         hint=_UP_HINT,
         commands=(UP,),
@@ -350,15 +356,15 @@ def _too_few_replicas(facts: Facts) -> Iterator[Problem]:
 def _cluster_down(facts: Facts) -> Iterator[Problem]:
     """Yield a problem for nodes that report the cluster as down although all slots are served."""
     failing = [name for name in facts.nodes if not facts.views[name].state_ok]
-    # Skip this if slots are unserved. By default, servers then report cluster_state:fail as a consequence.
-    if failing and not (facts.judge.mesh_only or facts.unserved):
-        all_fail = len(failing) > 1 and len(failing) == len(facts.nodes)
-        names = f"all {len(failing)} nodes" if all_fail else join_few(failing)
-        hint = (
-            "a node reports this for a few seconds after it starts, or after it has seen most primaries fail"
-        )
-        message = f"{names} {inflect('reports', failing)} cluster_state:fail."
-        yield symptom("state-fail", message, failing[0], hint=hint)
+    if not failing or facts.judge.mesh_only:
+        return
+    if facts.unserved:
+        return  # by default, servers then report cluster_state:fail as a consequence
+    all_fail = len(failing) > 1 and len(failing) == len(facts.nodes)
+    names = f"all {len(failing)} nodes" if all_fail else join_few(failing)
+    hint = "a node reports this for a few seconds after it starts, or after it has seen most primaries fail"
+    message = f"{names} {inflect('reports', failing)} cluster_state:fail."
+    yield symptom("state-fail", message, failing[0], hint=hint)
 
 
 _RULES = (

@@ -56,14 +56,7 @@ class BufferStats(NamedTuple):
         rate_is_known = bool(whole_kbps)
         idle = rate_is_known and to_int(whole_kbps) < _IDLE_KILOBYTES_PER_SECOND
         syncs = to_int(stats.get("sync_full", ""))
-        partial_syncs = to_int(stats.get("sync_partial_ok", ""))
-        psync_line = stats.get("cmdstat_psync", "")  # such as "calls=3,usec=90,failed_calls=0"
-        psync_stats = dict(re.findall(r"(\w+)=(\d+)", psync_line))
-        requests = to_int(psync_stats.get("calls", "")) - to_int(psync_stats.get("failed_calls", ""))
-        # Allow two PSYNC calls per full sync, because a sync with a separate channel for the RDB file takes
-        # two. Calls that neither a full nor a partial sync accounts for count as abandoned.
-        max_served_requests = partial_syncs + 2 * syncs
-        abandoned = max(0, requests - max_served_requests)
+        abandoned = _abandoned_syncs(stats, full_syncs=syncs)
         return cls(
             primary, limit=limit, syncs=syncs, disconnections=disconnections, idle=idle, abandoned=abandoned
         )
@@ -78,6 +71,17 @@ class BufferStats(NamedTuple):
         """Whether the limit could be the reason why syncs start over."""
         # A limit or a counter of None is unknown, so only 0 rules out an overflow.
         return self.limit != 0 and self.disconnections != 0 and not self.idle
+
+
+def _abandoned_syncs(stats: Mapping[str, str], full_syncs: int) -> int:
+    """Return the number of successful PSYNC calls that neither a full nor a partial sync accounts for."""
+    partial_syncs = to_int(stats.get("sync_partial_ok", ""))
+    psync_line = stats.get("cmdstat_psync", "")  # such as "calls=3,usec=90,failed_calls=0"
+    psync_stats = dict(re.findall(r"(\w+)=(\d+)", psync_line))
+    requests = to_int(psync_stats.get("calls", "")) - to_int(psync_stats.get("failed_calls", ""))
+    # Allow two PSYNC calls per full sync, because a sync with a separate channel for the RDB file takes two.
+    max_served_requests = partial_syncs + 2 * full_syncs
+    return max(0, requests - max_served_requests)
 
 
 def has_overflowed(before: BufferStats, after: BufferStats) -> bool:

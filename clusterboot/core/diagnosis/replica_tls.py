@@ -24,6 +24,7 @@ def setting_problems(replica: View, primary: View, views: Views, evidence: Evide
     uses_tls = setting == "yes"
     dialed_port = to_int(replica.info["master_port"])
     has_tls_port = to_int(primary.config.get("tls-port", "")) > 0
+    # Right and wrong are relative to the replica's own tls-replication.
     right_port = peer_port(primary, tls=uses_tls)
     wrong_port = peer_port(primary, tls=not uses_tls)
     dials_wrong_port = dialed_port == wrong_port and dialed_port != right_port
@@ -47,11 +48,12 @@ def setting_problems(replica: View, primary: View, views: Views, evidence: Evide
         # Primaries need the setting too, because a failover turns them into replicas.
         edit = "add 'tls-replication yes' to all config files"
         command = call_line((), "CONFIG SET tls-replication yes")  # on all nodes
-        remedy = {"hint": f"{edit}, and set it at runtime; {evidence.rerun}", "commands": (command,)}
         if replica.kind == "valkey":
             remedy = _restart_remedy(name, edit, views, evidence)
             remedy["hint"] = f"set it at runtime too; {evidence.rerun}"
             remedy["commands"] = (command,)
+        else:
+            remedy = {"hint": f"{edit}, and set it at runtime; {evidence.rerun}", "commands": (command,)}
     elif uses_tls and bus_chooses_plaintext and dials_wrong_port:
         detail = "It uses TLS on the plaintext port, because before Redis 7.2 tls-cluster chooses the port"
         remedy = enable_tls_remedy(views, old={}, evidence=evidence)

@@ -48,16 +48,16 @@ def sync_problems(findings: Findings, evidence: Evidence, nodes: Collection[Node
         replica = _Replica(views[name], primary, views, evidence, nodes)
         problem = _first_problem(replica)
         primary_view = replica.primary_view
-        # A sync cannot finish while another server has the primary's ID, and cannot start while the primary
-        # is unable to save. Both are reported as problems of the primary, so the replica's problem is then
-        # shown only if it is transient.
-        blocked = primary in cloned or (primary_view is not None and not primary_view.writable)
         has_more_keys = primary_view is not None and views[name].key_count > primary_view.key_count
         if has_more_keys and views[name].compare_error:
             # The replica may have keys that the primary lacks, so advise a backup first. All other advice
             # leads to a sync, which would delete those keys.
             steps = join_steps(_UNCOMPARED_STEP.format(name=name), problem.server_steps or "")
             problem = problem._replace(server_steps=steps)
+        # A sync cannot finish while another server has the primary's ID, and cannot start while the primary
+        # is unable to save. Both are reported as problems of the primary, so the replica's problem is then
+        # shown only if it is transient.
+        blocked = primary in cloned or (primary_view is not None and not primary_view.writable)
         if problem.transient or not blocked:
             yield problem
 
@@ -149,13 +149,8 @@ class _Replica:
 
 def _first_problem(replica: _Replica) -> Problem:
     """Return the problem from the first rule that applies. The last rule always does."""
-    problem = None
-    for rule in _RULES:
-        problem = next(rule(replica), None)
-        if problem is not None:
-            break
-    assert problem is not None, "the last rule always applies"
-    return problem
+    problems = (problem for rule in _RULES for problem in rule(replica))
+    return next(problems)  # the later rules do not run
 
 
 def _versions_differ(replica: _Replica) -> Iterator[Problem]:
@@ -164,12 +159,12 @@ def _versions_differ(replica: _Replica) -> Iterator[Problem]:
 
 
 def _primary_lost(replica: _Replica) -> Iterator[Problem]:
-    primary = replica.view.line_for(replica.view.me.primary_id or "")
-    if primary is None or primary.id in replica.views.name_by_id:
+    line = replica.view.line_for(replica.view.me.primary_id or "")  # the replica's line for its primary
+    if line is None or line.id in replica.views.name_by_id:
         return
-    if primary.ip and not primary.healthy:
+    if line.ip and not line.healthy:
         message = (
-            f"{replica.name} has lost its primary, {primary.address}, and should take over once a majority "
+            f"{replica.name} has lost its primary, {line.address}, and should take over once a majority "
             "of the primaries list that node as fail (CLUSTER NODES)."
         )
         wait = duration(replica.view.node_timeout)
@@ -187,15 +182,16 @@ def _just_synced(replica: _Replica) -> Iterator[Problem]:
 def _old_primary_address(replica: _Replica) -> Iterator[Problem]:
     view = replica.view
     primary_view = replica.primary_view
-    if primary_view is not None and view.me.primary_id == primary_view.id:
-        # Valkey may list a different address for clients.
-        current_hosts = (primary_view.ip, primary_view.me.ip, primary_view.config.get("cluster-announce-ip"))
-        host = replica.info.get("master_host")
-        dials_old_host = host and host not in current_hosts
-        if dials_old_host or dials_old_address(view, primary_view):
-            detail = f" because it still connects to the primary's old address, {replica.dialed}"
-            hint = f"run '{UP}' to give {replica.name} the new address"
-            yield replica.lag_problem(detail, hint, commands=(UP,))
+    if primary_view is None or view.me.primary_id != primary_view.id:
+        return
+    # The primary may have several current hosts, because Valkey may list a different address for clients.
+    current_hosts = (primary_view.ip, primary_view.me.ip, primary_view.config.get("cluster-announce-ip"))
+    host = replica.info.get("master_host")
+    dials_old_host = host and host not in current_hosts
+    if dials_old_host or dials_old_address(view, primary_view):
+        detail = f" because it still connects to the primary's old address, {replica.dialed}"
+        hint = f"run '{UP}' to give {replica.name} the new address"
+        yield replica.lag_problem(detail, hint, commands=(UP,))
 
 
 def _tls_settings(replica: _Replica) -> Iterator[Problem]:
@@ -225,7 +221,7 @@ def _lacks_module(replica: _Replica) -> Iterator[Problem]:
 
 def _primary_cannot_save(replica: _Replica) -> Iterator[Problem]:
     primary = replica.primary
-    failed_saves = replica.evidence.failed_saves
+    failed_saves = replica.evidence.failed_saves  # a value says whether that primary is retrying its save
     if primary in failed_saves and replica.link == "down":
         symptom = "rdb_last_bgsave_status:err in INFO persistence"
         detail = f". Syncs fail because {primary} cannot save its data ({symptom})"
@@ -269,26 +265,24 @@ def _syncs_have_failed(replica: _Replica) -> Iterator[Problem]:
     evidence = replica.evidence
     primary = replica.primary
     info = replica.info
-    stats = replica.latest_buffer
+    buffer = replica.latest_buffer
     delay = evidence.sync_delay.get(primary, 0)
     logs_in = replica.accepted and not replica.auth_error
     is_on_hold = delay > HOLD_MIN_SECONDS
-    if stats is None or not logs_in or is_on_hold:
+    if buffer is None or not logs_in or is_on_hold:
         return
     is_waiting = info.get("master_sync_in_progress") != "1"
-    extra_in_run = failed_syncs.extra_syncs(stats, replica.views, since=evidence.first_syncs.get(primary))
-    extra_in_total = failed_syncs.extra_syncs(stats, replica.views)
+    extra_in_run = failed_syncs.extra_syncs(buffer, replica.views, since=evidence.first_syncs.get(primary))
+    extra_in_total = failed_syncs.extra_syncs(buffer, replica.views)
     # One extra sync is not unusual. It counts as a failure only if the replica also shows signs of freezing.
     repeated_in_run = extra_in_run > 1
     is_retrying = is_waiting and extra_in_total > 0
-    retries_after_freeze = False
-    if is_retrying:
-        was_seen_frozen = replica.name in evidence.frozen
-        retries_after_freeze = was_seen_frozen or failed_syncs.has_frozen(info, delay)
+    was_seen_frozen = replica.name in evidence.frozen
+    retries_after_freeze = is_retrying and (was_seen_frozen or failed_syncs.has_frozen(info, delay))
     # Require more than two extra syncs, because a connection that breaks once or twice leaves the same trace
     # as a full disk.
     dropped_data = is_waiting and extra_in_total > 2 and failed_syncs.has_dropped_data(info)
-    keeps_failing = (repeated_in_run or dropped_data) and not stats.may_overflow
+    keeps_failing = (repeated_in_run or dropped_data) and not buffer.may_overflow
     if retries_after_freeze or keeps_failing:
         lasts = repeated_in_run and is_waiting
         yield failed_syncs.failed_syncs_problem(replica.name, primary, evidence.rerun, lasts=lasts)
@@ -440,19 +434,21 @@ def sync_state(view: View, primary_info: Mapping[str, str], views: Views) -> str
     waiting_states = []
     for key, line in primary_info.items():
         is_replica_line = key.startswith("slave") and key.removeprefix("slave").isdigit()
-        if is_replica_line:
-            # The line looks like "ip=10.0.0.2,port=6379,state=online".
-            assignments = [field for field in line.split(",") if "=" in field]
-            fields = dict(assignment.split("=", maxsplit=1) for assignment in assignments)
-            state = fields.get("state", "")
-            # A replica reports its TLS port if it replicates over TLS, and otherwise its plaintext port.
-            reported_port = dialed_port(caller=view, node=view, link="replication")
-            same_port = to_int(fields.get("port", "")) in (view.me.port, reported_port)
-            same_host = fields.get("ip") in (view.ip, view.me.ip)
-            if same_port and same_host:
-                return state
-            if state != "online":
-                waiting_states.append(state)
+        if not is_replica_line:
+            continue
+        # The line looks like "ip=10.0.0.2,port=6379,state=online".
+        assignments = [field for field in line.split(",") if "=" in field]
+        fields = dict(assignment.split("=", maxsplit=1) for assignment in assignments)
+        state = fields.get("state", "")
+        # A replica reports its TLS port if it replicates over TLS, and otherwise its plaintext port. That is
+        # the port that it would dial to replicate from itself.
+        reported_port = dialed_port(caller=view, node=view, link="replication")
+        same_port = to_int(fields.get("port", "")) in (view.me.port, reported_port)
+        same_host = fields.get("ip") in (view.ip, view.me.ip)
+        if same_port and same_host:
+            return state
+        if state != "online":
+            waiting_states.append(state)
     siblings = (other for other in views.values() if other.me.primary_id == view.me.primary_id)
     unsynced = [other for other in siblings if not other.in_sync]
     if unsynced and len(waiting_states) >= len(unsynced):

@@ -41,8 +41,8 @@ class Timing(NamedTuple):
 
         An average would hide a node that is blocked part of the time, since most samples miss the stalls.
         """
-        slowest = sorted(self.replies)[-LATE_REPLIES:]
-        return min(slowest)
+        slowest_few = sorted(self.replies)[-LATE_REPLIES:]
+        return min(slowest_few)
 
     def is_often_late(self, limit: float) -> bool:
         """Return whether at least `LATE_REPLIES` replies took `limit` seconds or longer."""
@@ -83,7 +83,7 @@ def nodes_to_resample(timings: Mapping[str, Timing]) -> dict[str, float]:
     """
     if len(timings) < 2:
         return {}
-    limits = {name: late_threshold(usual) for name, usual in usual_times(timings).items()}
+    late_thresholds = {name: late_threshold(usual) for name, usual in usual_times(timings).items()}
     usual_look = median_low(timing.look for timing in timings.values())
 
     def is_suspect(name: str) -> bool:
@@ -94,17 +94,16 @@ def nodes_to_resample(timings: Mapping[str, Timing]) -> dict[str, float]:
         distance_allowance = late_threshold(timing.response)
         # The second allows for a busy machine, where all looks are slow and vary widely.
         load_allowance = 2 * usual_look
-        threshold = max(distance_allowance, load_allowance)
         extra_seconds = timing.look - usual_look
-        slow_look = extra_seconds >= threshold
-        return timing.response >= limits[name] or timing.slow_command or slow_look
+        slow_look = extra_seconds >= max(distance_allowance, load_allowance)
+        return timing.response >= late_thresholds[name] or timing.slow_command or slow_look
 
     def response_time(name: str) -> float:
         return timings[name].response
 
     suspects = [name for name in timings if is_suspect(name)]
     slowest_first = sorted(suspects, key=response_time, reverse=True)
-    return {name: limits[name] for name in slowest_first[:_MAX_SUSPECTS]}
+    return {name: late_thresholds[name] for name in slowest_first[:_MAX_SUSPECTS]}
 
 
 def slow_node_warnings(timings: Mapping[str, Timing]) -> Iterator[Problem]:

@@ -108,6 +108,7 @@ def served_slots(views: Views, nodes: Mapping[str, NodeHealth], away: Mapping[st
         owner_without_view = peer.slots and peer.id not in views.name_by_id
         if owner_without_view and not dead:
             return None
+    # If no view lists a node, its slots are unknown. Unless it is unresponsive, it may be serving clients.
     listed = {peer.id for peer in views.lines}
     for node_id, unresponsive in away.items():
         if node_id not in listed and not unresponsive:
@@ -207,6 +208,7 @@ class Judge:
         # Equal lengths mean that the view has a line for every node in the topology.
         if not wrong and len(peers) == len(self.ids):
             return NodeHealth()
+        # Something is wrong, so go through the lines again to find out what. All of them are cached by now.
         seen: set[str | None] = set()
         for peer in peers:
             line = lines[id(peer)]
@@ -242,7 +244,7 @@ class Judge:
         links = 0
         for name, health in nodes.items():
             links += links_per_node - len(health.unseen)
-            if name in health.unseen:  # a node does not need a link to itself
+            if name in health.unseen:  # subtracted above, but a node does not need a link to itself
                 links += 1
         mesh = not away and len(nodes) == len(self.ids) and all(node.meshed for node in nodes.values())
         ready = mesh and all(health.ready for health in nodes.values())

@@ -224,15 +224,17 @@ def wrong_bus_port_problem(bus: BusView, gaps: Sequence[Gap], evidence: Evidence
     real = _real_bus_address(bus, name)
     assert real is not None, "has_wrong_bus_port has found it"
     remove = f"remove {ANNOUNCE_BUS_PORT} from the config file of {name}"
-    remedy: Remedy = {
-        "server_steps": remove,
-        "hint": f"make {name} announce its real bus port; {evidence.rerun}",
-        "commands": (call_line([name], f"CONFIG SET {ANNOUNCE_BUS_PORT} 0"),),
-    }
+    remedy: Remedy
     if view.kind == "redis" and view.version.major < 7:
         # These versions apply their own announced port only at startup (clusterInit).
         restart = f"run 'SHUTDOWN SAVE' on {name}, and start it again"
         remedy = {"server_steps": join_steps(remove, restart), "hint": evidence.rerun.removeprefix("then ")}
+    else:
+        remedy = {
+            "server_steps": remove,
+            "hint": f"make {name} announce its real bus port; {evidence.rerun}",
+            "commands": (call_line([name], f"CONFIG SET {ANNOUNCE_BUS_PORT} 0"),),
+        }
     message = (
         f"{cannot_reach_phrase(bus, gaps)} {name} at {dialed}, the bus port that it announces "
         f"({ANNOUNCE_BUS_PORT} {dialed.port}): {symptom_text(gaps, evidence)}. "
@@ -266,8 +268,9 @@ def _has_banned(bus: BusView, evidence: Evidence, node: str, peer: str) -> bool:
     gap = bus.gaps.get((node, peer))
     if gap is not None and gap.kind == "handshake":
         # A ban aborts a handshake immediately, so a handshake that persists has a different cause.
-        links = evidence.links.get(node)
-        if links is None or gap.address in links:
+        links = evidence.links.get(node)  # None if the node does not report its links
+        handshake_may_persist = links is None or gap.address in links
+        if handshake_may_persist:
             return False
     view = bus.views[node]
     gossips_bans = view.kind == "valkey" or (view.version.major, view.version.minor) >= (7, 2)
@@ -291,20 +294,21 @@ def forgotten_problem(bus: BusView, evidence: Evidence, peer: str, nodes: Sequen
     # Add a caveat unless a node was seen dropping the peer, which is the only proof of an active ban.
     # commandstats does not show when FORGET was run, so the ban may have expired.
     caveat = "" if dropping else ". Alternatively, gossip about it may still be spreading"
-    ran_forget = list(nodes)
-    if not evidence.ran_forget.issuperset(nodes):
+    if evidence.ran_forget.issuperset(nodes):
+        ran_forget = list(nodes)
+    else:  # some of `nodes` are not known to have run FORGET, so name all nodes that are
         ran_forget = [name for name in bus.names if name in evidence.ran_forget]
     cause = f"{with_verb(ran_forget, 'was')} told to forget a node (INFO commandstats)"
     message = f"{symptom}. {cause}, most likely {peer}, and a forgotten node is rejected for 60 s{caveat}."
     problem = bus_problem("forgotten", message, nodes[0], peer, lasting=Lasting.MAY_CLEAR)
     if remedy := _takeover_remedy(bus, peer):
         return problem.with_hint(**remedy)
-    fallback = f"If the problem persists, open TCP port {address.port} on {peer} to {join_words(nodes)}"
     # If some slots are unserved and the forgotten node has no slots, rank this problem lower, so that the
     # unserved slots are reported first. A forgotten node without slots does not matter to clients.
     partly_served = 0 < len(bus.views.served_slots) < SLOT_COUNT
     if partly_served and not bus.views[peer].me.slots:
         problem = problem._replace(urgency=Urgency.SYMPTOM)
+    fallback = f"If the problem persists, open TCP port {address.port} on {peer} to {join_words(nodes)}"
     return problem.with_hint(f"run '{UP}'. {fallback}", server_steps="wait a minute", commands=(UP,))
 
 
