@@ -111,8 +111,7 @@ def typo_in_value(span: Span, message: str, secret: bool) -> Typo | None:
     a character of the password.
     """
     text = span.source
-    key_without_space = re.match(_NO_SPACE, text)
-    if typo := _space_typo(key_without_space, span):
+    if typo := _space_typo(text, _NO_SPACE, span):
         return typo
     as_ascii = to_ascii(text)
     has_login = "@" in as_ascii and not re.fullmatch(_ADDRESS_WITH_BUS_PORT, as_ascii)
@@ -155,8 +154,7 @@ def _typo_in_structure(row: str, structure: str, start: Span) -> Typo | None:
 
     A lookalike is reported only if it is in a part of the line that matches the pattern `structure`.
     """
-    key_without_space = re.match(_NO_SPACE_IN_LINE, row)
-    if typo := _space_typo(key_without_space, start):
+    if typo := _space_typo(row, _NO_SPACE_IN_LINE, start):
         return typo
     for part in re.finditer(structure, _to_ascii_in_place(row)):
         indexes = range(part.start(), part.end())
@@ -178,28 +176,31 @@ def typo_in_closing_char(text: str, start: int) -> Typo | None:
     return _lookalike_typo(text, indexes)
 
 
-def _space_typo(key: re.Match[str] | None, start: Span) -> Typo | None:
-    if key is None:
+def _space_typo(text: str, pattern: str, start: Span) -> Typo | None:
+    """Return the typo if `text` matches `pattern`, which finds a missing space or an '=' after a key."""
+    match = re.match(pattern, text)
+    if match is None:
         return None
-    name = key[1]  # None if the match is the dash of a list entry
-    if key.group().endswith("="):
+    name = match[1]  # None if the match is the dash of a list entry
+    if match.group().endswith("="):
         message = f"'{name}' is followed by '=' instead of ':'"
         hint = "change '=' to ': '"
-        end = key.end() - 1
+        typo_index = match.end() - 1
     else:
         meant = f"{name}:" if name else "-"
         message = f"a space is missing after '{meant}'"
         hint = f"change '{meant}' to '{meant} '"
-        end = key.end()
-    return Typo(message, span_of_index(key.string, end, start), hint)
+        typo_index = match.end()
+    return Typo(message, span_of_index(text, typo_index, start), hint)
 
 
 def _colon_typo(row: str, start: Span) -> Typo | None:
-    key = re.match(_NO_COLON, row)
-    if key is None:
+    match = re.match(_NO_COLON, row)
+    if match is None:
         return None
-    span = span_of_index(row, key.end(), start)
-    return Typo(f"a ':' is missing after '{key[1]}'", span, f"use '{key[1]}: '")
+    name = match[1]
+    span = span_of_index(row, match.end(), start)
+    return Typo(f"a ':' is missing after '{name}'", span, f"use '{name}: '")
 
 
 def _lookalike_typo(text: str, indexes: Iterable[int], start: Span | None = None) -> Typo | None:

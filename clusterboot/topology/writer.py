@@ -73,15 +73,17 @@ def live_cluster_yaml(
         lines.append("# 'slots' is the current distribution. Without it, --rebalance spreads slots evenly.")
     if topology.replicas:
         lines.append(f"replicas: {topology.replicas}  # per primary; applies to nodes that you add")
-    not_replicas = [node for node in topology.nodes if node.role != "replica"]
-    # A node whose `slots` is None also counts as a primary, because it gets its slots automatically.
-    primaries = [node for node in not_replicas if node.slots != NO_SLOTS]
     if topology.slots == "none":
         lines.append("slots: none")
-    elif primaries:
-        lines.append(_PRIMARIES_COMMENT.format(len(primaries)))
+    elif primary_count := _count_primaries(topology):
+        lines.append(_PRIMARIES_COMMENT.format(primary_count))
     lines += _auth_and_tls_lines(auth, tls)
     return "\n".join(lines) + "\n"
+
+
+def _count_primaries(topology: Topology) -> int:
+    """Count the primaries that own slots. A node whose `slots` is None gets its slots automatically."""
+    return sum(1 for node in topology.nodes if node.role != "replica" and node.slots != NO_SLOTS)
 
 
 def throwaway_yaml(topology: Topology, auth: Auth | None) -> str:

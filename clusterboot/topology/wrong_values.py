@@ -81,7 +81,7 @@ def explain_violations(violations: Iterable[Violation], values: Any, span: Span,
             return  # stop early, because building the messages is slow
         node_violations = list(group)
         first = node_violations[0]
-        rewritten = None
+        rewritten = None  # a hint that shows the node in clusterboot's format
         if any(_looks_foreign(violation) for violation in node_violations):
             rewritten = rewrite_hint(path, values, span)
         if first.value in (MISSING, UNKNOWN) and _has_address_key(first, rewritten):
@@ -89,12 +89,12 @@ def explain_violations(violations: Iterable[Violation], values: Any, span: Span,
             hint = rewritten or "use host:port without a space, as in 10.0.0.1:6379"
             problems.add("topology-missing-key", message, first.span, hint=hint)
             continue
+        to_report = node_violations
         if rewritten:
             # Report only one violation. Prefer one that is about text in the file, not about a missing key.
             present = [violation for violation in node_violations if violation.value is not MISSING]
-            chosen = present[0] if present else first
-            node_violations = [chosen]
-        for violation in node_violations:
+            to_report = [present[0] if present else first]
+        for violation in to_report:
             if problems.is_full():
                 return
             if violation.value is MISSING:
@@ -139,8 +139,9 @@ def _has_address_key(violation: Violation, rewritten: str | None) -> bool:
     has_host_or_port = "host" in names or "port" in names
     if not is_key_of_node or has_host_or_port:
         return False
-    if rewritten is not None:
+    if rewritten is not None:  # the node could be rewritten, so its address is somewhere in the mapping
         return True
+    # Otherwise, assume that a lone key is an address, unless it looks like a misspelled key.
     valid_keys = SECTIONS[str(path[0])].keys
     return len(names) == 1 and not closest_match(names[0], valid_keys)
 
@@ -242,9 +243,8 @@ def _report_wrong_value(violation: Violation, problems: Problems, rewritten: str
     option_message = violation.option_reason
     if violation.path in _LOGIN_OPTION_BY_PATH:
         _, option_message, _ = _explain_value(violation, name=_LOGIN_OPTION_BY_PATH[violation.path])
-    secret = _may_be_password(violation)
-    if secret and violation.path[-1] in ("password_env", "password_file"):
-        secret = False  # these keys only say where the password is, so typos in their values may be shown
+    # These two keys only say where the password is, so typos in their values may be shown.
+    secret = _may_be_password(violation) and violation.path[-1] not in ("password_env", "password_file")
     # Do not report lookalikes as typos in free text, where any printable character is valid. Passing `secret`
     # below turns off the search for lookalikes.
     text = violation.span.text or ""
@@ -282,9 +282,9 @@ def _explain_value(violation: Violation, name: str = "") -> tuple[str, str, str 
     value = violation.value
     spec = violation.spec
     reason = violation.reason
-    suffix = "" if _may_be_password(violation) else _found_suffix(value, span)
+    found_suffix = "" if _may_be_password(violation) else _found_suffix(value, span)
     if not path:
-        return "topology-invalid-value", f"a topology file must be {spec.expected}{suffix}", None
+        return "topology-invalid-value", f"a topology file must be {spec.expected}{found_suffix}", None
     name = name or _key_name(path)
     if value is EMPTY:
         message, hint = _explain_empty(violation, name)
@@ -303,7 +303,7 @@ def _explain_value(violation: Violation, name: str = "") -> tuple[str, str, str 
         is_address = spec in (keys.HOST, keys.ANNOUNCED_HOST, keys.SERVER_NAME, keys.NODE, keys.MEMBER)
         code = "topology-invalid-address" if is_address else "topology-invalid-value"
         return code, truncate(reason), _value_hint(violation)
-    message = f"{name} must be {spec.expected}{suffix}"
+    message = f"{name} must be {spec.expected}{found_suffix}"
     choices = spec.schema.get("enum", ())
     given = str(value)[:_MAX_WORD_LENGTH]
     intended = _MODERN_TERMS.get(given.lower()) or closest_match(given, choices)
@@ -326,13 +326,13 @@ def _explain_empty(violation: Violation, name: str) -> tuple[str, str]:
     return f"{name} has no value; it must be {violation.spec.expected}", hint
 
 
-def _is_under_auth(path: KeyPath) -> bool:
+def _is_secret_under_auth(path: KeyPath) -> bool:
     return "auth" in path and path[-1] != "username"
 
 
 def _may_be_password(violation: Violation) -> bool:
     """Return whether a value may be a password: under 'auth', or in a setting such as requirepass."""
-    if _is_under_auth(violation.path):
+    if _is_secret_under_auth(violation.path):
         return True
     if not violation.span.text:
         return False
@@ -375,6 +375,7 @@ def _value_hint(violation: Violation) -> str | None:
     if not isinstance(value, str):
         return _hint_to_quote(violation, text)
     if spec in (keys.SLOTS, keys.SLOTS_MODE):
+        # Take two numbers as the ends of a range, whatever separates them.
         ends = [int(number) for number in re.findall(r"\d{1,5}", text[:100])]
         if len(ends) != 2:
             return None
@@ -394,8 +395,8 @@ def _hint_to_quote(violation: Violation, text: str) -> str | None:
     quotes_would_help = is_text and is_valid(spec, text)
     if not quotes_would_help:
         return None
-    show = len(text) <= 40 and not _is_under_auth(violation.path)
-    return f'put it in quotes: "{text}"' if show else "put it in quotes"
+    may_show = len(text) <= 40 and not _is_secret_under_auth(violation.path)
+    return f'put it in quotes: "{text}"' if may_show else "put it in quotes"
 
 
 def _hint_for_number(violation: Violation, text: str) -> str | None:

@@ -99,7 +99,8 @@ async def ask_atomically(fleet: Asker, name: str, *commands: Command) -> list[Re
     if is_out_of_memory:
         return await fleet.ask(name, *commands)
     if not isinstance(results, list):
-        # No transaction has run. If the node rejected MULTI, `replies` has the real results.
+        # EXEC replies with a list only if the transaction has run.
+        # If the node rejected MULTI, it ran the commands one by one, and `replies` has their real results.
         return replies
     return [with_command(command, reply) for command, reply in zip(commands, results, strict=False)]
 

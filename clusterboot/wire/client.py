@@ -126,7 +126,7 @@ class Fleet:
         try:
             yield fleet
         finally:
-            fleet._drop()
+            fleet._drop_all_links()
 
     @asynccontextmanager
     async def raw(self, name: str) -> AsyncIterator[RawConnection]:
@@ -192,15 +192,15 @@ class Fleet:
         is unreachable, rejects the credentials or does not answer in time. The next `ask` then reconnects.
         """
         prefetched = self._prefetched.pop((name, commands), None)
-        if prefetched is not None:
-            was_done = prefetched.done()
-            await asyncio.wait([prefetched], timeout=_PREFETCH_SECONDS)
-            # Ask again if the prefetch failed during this wait. It may have timed out only because this
-            # process was busy importing modules.
-            failed_just_now = not was_done and prefetched.done() and prefetched.exception() is not None
-            if not failed_just_now:
-                return await prefetched
-        return await self._ask(self._links[name], commands, timeout, pacing)
+        if prefetched is None:
+            return await self._ask(self._links[name], commands, timeout, pacing)
+        was_running = not prefetched.done()
+        await asyncio.wait([prefetched], timeout=_PREFETCH_SECONDS)
+        failed_just_now = was_running and prefetched.done() and prefetched.exception() is not None
+        if failed_just_now:
+            # Ask again. The prefetch may have timed out only because this process was busy importing modules.
+            return await self._ask(self._links[name], commands, timeout, pacing)
+        return await prefetched
 
     async def ask_parallel(
         self, name: str, *commands: Command, timeout: float = ANSWER_SECONDS
@@ -212,7 +212,7 @@ class Fleet:
         acknowledged the replica's previous reply. So this method writes to all connections in one go.
         """
         if name not in self._pools:
-            pool_count = len(self._pools) + 1
+            pool_count = len(self._pools) + 1  # including the new pool
             raise_nofile_limit(len(self._links) + pool_count * _POOL_SIZE)
             self._pools[name] = [self._links[name].sibling() for _ in range(_POOL_SIZE)]
         # Deal the commands out to the links in turn, like cards.
@@ -303,9 +303,9 @@ class Fleet:
         """Drop every connection. Never waits and never raises."""
         for prefetched in self._prefetched.values():
             prefetched.cancel()
-        self._drop()
+        self._drop_all_links()
 
-    def _drop(self) -> None:
+    def _drop_all_links(self) -> None:
         for link in self._links.values():
             link.drop()
         for pool in self._pools.values():
@@ -315,6 +315,7 @@ class Fleet:
     @asynccontextmanager
     async def _drop_on_failure(self, link: _Link, recorder: Recorder | None = None) -> AsyncIterator[None]:
         """Drop the connection on any failure, and turn redis-py and network errors into NodeFailed."""
+        # The blocks are nested so that the outer handler also gets the NodeFailed that the inner one raises.
         try:
             try:
                 yield
@@ -341,12 +342,12 @@ class Fleet:
             recorder.on_connect(*log_words)
         addresses = await self._addresses_of(link)
         total_seconds = self._cap_timeout(CONNECT_SECONDS, link)
-        seconds_left = total_seconds
         if link.answered:
             last_used = [ip for ip in addresses if ip == link.ip]
             others = [ip for ip in addresses if ip != link.ip]
             addresses = last_used + others
         problem_by_ip: dict[str, Problem] = {}
+        seconds_left = total_seconds
         for index, ip in enumerate(addresses):
             link.ip = ip
             start = now()

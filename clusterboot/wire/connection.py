@@ -229,7 +229,7 @@ async def exchange(
             packet = packets.popleft()
             if recorder is not None:
                 recorder.on_send(len(packet))
-            if not sent:
+            if not sent:  # otherwise the caller has already written the commands
                 await connection.send(packet, on_progress, user_data=user_data)
             sent_count += len(packet)
             continue

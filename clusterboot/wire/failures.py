@@ -56,6 +56,7 @@ def explain_failure(error: BaseException, node: Node, ip: str, tls: Tls | None) 
     `ip` is the address that was tried. It is empty if no address has been tried yet.
     """
     chain = _exception_chain(error)
+    # A TLS error takes precedence over network errors, wherever it is in the chain.
     for exception in chain:
         if isinstance(exception, ssl.SSLError):
             return _handshake_problem(exception, node, tls)
@@ -242,10 +243,12 @@ def all_addresses_problem(node: Node, problems: Mapping[str, Problem]) -> Proble
 
     If any address answered, return the problem for that address. Otherwise summarize all addresses.
     """
-    has_one_address = len(problems) == 1
+    if len(problems) == 1:
+        [only_problem] = problems.values()
+        return only_problem
     for problem in problems.values():
         has_answered = problem.cause not in _NO_CONNECTION_TEXTS
-        if has_answered or has_one_address:
+        if has_answered:
             return problem
     tried = ", ".join(f"{ip} ({_NO_CONNECTION_TEXTS[problem.cause]})" for ip, problem in problems.items())
     hint = "start the server, or check the name, firewalls and the routes to these addresses"
@@ -269,16 +272,16 @@ def login_problem(reply: Rejected, node: Node, password: str) -> Problem:
         source += f" in the environment variable {auth.password_env}"
     elif auth.password_file:
         source += f" in the file {auth.password_file}"
-    notes = []
-    if username_flaws := _flaws_in(auth.username or ""):
-        notes.append(f"the username has {join_words(username_flaws)}")
-    if password_flaws := _flaws_in(password):
-        notes.append(f"{source} has {join_words(password_flaws)}")
     check_hint = AUTH_HINT
     if auth.password_env or auth.password_file:
         check_hint = f"check {source}"
         if auth.username:
             check_hint += f", and the username {auth.username}"
+    notes = []
+    if username_flaws := _flaws_in(auth.username or ""):
+        notes.append(f"the username has {join_words(username_flaws)}")
+    if password_flaws := _flaws_in(password):
+        notes.append(f"{source} has {join_words(password_flaws)}")
     if not notes:
         return problem.with_hint(check_hint)
     message = f"{problem.message.removesuffix('.')}. Note that {join_words(notes)}."
@@ -293,18 +296,18 @@ def _flaws_in(credential: str) -> list[str]:
     """Describe the likely mistakes in a username or a password."""
     # Strip a byte-order mark, then trailing line breaks, then spaces. A step that removes something has found
     # a flaw.
-    text = credential.removeprefix("\ufeff")
-    line = text.rstrip("\r\n")
-    word = line.strip()
-    is_quoted = re.fullmatch("['\"‘’“”„«»].*['\"‘’“”«»]", word, re.DOTALL) is not None
-    is_variable = re.fullmatch(r"\$\{?\w+\}?|\{\{.*\}\}", word) is not None  # $NAME, ${NAME} or {{ name }}
+    without_mark = credential.removeprefix("\ufeff")
+    without_line_end = without_mark.rstrip("\r\n")
+    bare = without_line_end.strip()
+    is_quoted = re.fullmatch("['\"‘’“”„«»].*['\"‘’“”«»]", bare, re.DOTALL) is not None
+    is_variable = re.fullmatch(r"\$\{?\w+\}?|\{\{.*\}\}", bare) is not None  # $NAME, ${NAME} or {{ name }}
     flaws = {
-        "a leading byte-order mark": text != credential,
+        "a leading byte-order mark": without_mark != credential,
         # This says "extra" because the final line break of a password file has already been stripped.
-        "an extra trailing line break": line != text,
-        "several lines": "\n" in line,
-        "a leading space": line != line.lstrip(),
-        "a trailing space": line != line.rstrip(),
+        "an extra trailing line break": without_line_end != without_mark,
+        "several lines": "\n" in without_line_end,
+        "a leading space": without_line_end != without_line_end.lstrip(),
+        "a trailing space": without_line_end != without_line_end.rstrip(),
         "quotes around it": is_quoted,
         "the form of an unexpanded variable": is_variable,
     }
