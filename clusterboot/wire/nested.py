@@ -48,32 +48,32 @@ def parse_values(data: bytes) -> tuple[list[Nested], list[int], int]:
         return values, ends, missing_bytes
 
 
-def _read_items(data: bytes, start: int, count: int, depth: int) -> tuple[list[Nested], int]:
-    """Read `count` values from the offset `start`. Return the values, and the offset after the last one."""
+def _read_items(data: bytes, position: int, count: int, depth: int) -> tuple[list[Nested], int]:
+    """Read `count` values from `position`. Return the values, and the position after the last one."""
     items: list[Nested] = []
     size = len(data)
     for _ in range(count):
-        line_end = data.find(b"\r\n", start)
+        line_end = data.find(b"\r\n", position)
         if line_end < 0:
-            if size - start > _MAX_LINE_BYTES:
+            if size - position > _MAX_LINE_BYTES:
                 raise ValueError("line is too long")
             raise _Incomplete(size + 1)
-        kind = data[start]
-        text = data[start + 1 : line_end]
-        start = line_end + 2  # after the \r\n
+        kind = data[position]
+        text = data[position + 1 : line_end]
+        position = line_end + 2  # after the \r\n
         length = int(text) if kind in _KINDS_WITH_LENGTH else _NO_BODY
         if kind == _STRING and length >= 0:
-            end = start + length
+            end = position + length
             if end + 2 > size:  # a \r\n follows the string
                 raise _Incomplete(end + 2)
-            items.append(data[start:end])
-            start = end + 2
+            items.append(data[position:end])
+            position = end + 2
         elif kind == _LIST and length >= 0 and depth < _MAX_DEPTH:
-            inner, start = _read_items(data, start, count=length, depth=depth + 1)
+            inner, position = _read_items(data, position, count=length, depth=depth + 1)
             items.append(inner)
-        else:
+        else:  # this also rejects an invalid length, and a list that is nested too deeply
             items.append(_one_line_value(kind, text))
-    return items, start
+    return items, position
 
 
 def _one_line_value(kind: int, text: bytes) -> Nested:

@@ -24,33 +24,32 @@ async def missing_permissions(
 
     Raises NodeFailed if a node does not answer.
     """
-    # This holds every probe to send. `must_support[node][probe]` is whether the node must know that command.
-    must_support: dict[str, dict[Command, bool]] = defaultdict(dict)
-    for node, extra_probe in extra_probes:
-        must_support[node][extra_probe] = False
-    for node, planned in commands:
-        probe = acl_probe(command_name(planned))
-        must_support[node][probe] = True
-    requests = [fleet.ask(node, *probes.keys()) for node, probes in must_support.items()]
+    optional_probes = list(extra_probes)
+    required_probes = [(node, acl_probe(command_name(planned))) for node, planned in commands]
+    must_support = set(required_probes)
+    probes_by_node: defaultdict[str, list[Command]] = defaultdict(list)
+    for node, probe in dict.fromkeys(optional_probes + required_probes):  # drops duplicates, keeps the order
+        probes_by_node[node].append(probe)
+    requests = [fleet.ask(node, *probes) for node, probes in probes_by_node.items()]
     replies_per_node = await asyncio.gather(*requests)
     unsupported: list[Problem] = []
-    refused_by_node: defaultdict[str, list[Rejected]] = defaultdict(list)
+    denied_by_node: defaultdict[str, list[Rejected]] = defaultdict(list)
     # Collect each user's missing ACL rules across all nodes, so that every hint lists all of these rules. A
     # rule that only one node needs now may be needed on another node in a later run.
     rules_by_user: defaultdict[str, list[str]] = defaultdict(list)
-    for node, replies in zip(must_support, replies_per_node, strict=True):
-        for probe, reply in zip(must_support[node], replies, strict=True):
+    for node, replies in zip(probes_by_node, replies_per_node, strict=True):
+        for probe, reply in zip(probes_by_node[node], replies, strict=True):
             if not isinstance(reply, Rejected):
                 continue
             if reply.denied:
-                refused_by_node[node].append(reply)
+                denied_by_node[node].append(reply)
                 for rule in missing_rules([reply]):
                     if rule not in rules_by_user[reply.user]:
                         rules_by_user[reply.user].append(rule)
-            elif must_support[node][probe] and reply.denied_or_unknown:  # not denied, so unknown
+            elif (node, probe) in must_support and reply.denied_or_unknown:  # not denied, so unknown
                 unsupported.append(explain_reply(reply, node))
-    not_allowed = []
-    for node, refused in refused_by_node.items():
-        user = refused[0].user
-        not_allowed.append(permission_problem(node, refused, rules_by_user[user]))
-    return not_allowed + unsupported
+    denied: list[Problem] = []
+    for node, denials in denied_by_node.items():
+        user = denials[0].user
+        denied.append(permission_problem(node, denials, rules_by_user[user]))
+    return denied + unsupported

@@ -77,15 +77,12 @@ def encode_per_key(names: Iterable[str], keys: Sequence[bytes]) -> list[bytes]:
 
     A name may have several words, as in "MEMORY USAGE".
     """
-    # A request consists of these parts, with the key between every two of them. A line end must follow the
-    # key, so each part except the first starts with one.
-    parts = []
-    line_end = b""
+    # A request consists of these parts, with the key between every two of them.
+    parts = [b""]
     for name in names:
         with_empty_key = encode_command(*name.encode().split(), b"")
-        parts.append(line_end + with_empty_key.removesuffix(b"$0\r\n\r\n"))
-        line_end = b"\r\n"
-    parts.append(line_end)
+        parts[-1] += with_empty_key.removesuffix(b"$0\r\n\r\n")  # the command up to its key
+        parts.append(b"\r\n")  # the next part starts with the line end that follows the key
     # This is `(header + key).join(parts)` for each key, without running Python code per key.
     keys_with_headers = map(add, bulk_headers(keys), keys)
     return list(map(bytes.join, keys_with_headers, repeat(parts)))
@@ -129,13 +126,13 @@ def _bulk_pieces(size: int, lines: Iterable[bytes]) -> list[bytes]:
     If `lines` ends too early, the result is only the start of the string.
     """
     pieces = []
-    length = -2  # the loop adds 2 for the \r\n before each line, but the first line has no \r\n before it
+    taken_size = -2  # the loop adds 2 for the \r\n before each line, but the first line has none before it
     for line in lines:
         pieces.append(line)
-        length += 2 + len(line)
-        if length >= size:
+        taken_size += 2 + len(line)
+        if taken_size >= size:
             break
-    if length > size:
+    if taken_size > size:
         raise ValueError("string is longer than its declared length")
     return pieces
 
@@ -290,11 +287,12 @@ class RawConnection:
         rest = b""  # received, but not parsed yet
         missing = 1  # the next reply needs at least this many more bytes
         expected_count = count  # changes if a reply is a list, whose items count as replies
+        bytes_allowed = max_bytes  # how many more bytes may arrive
         while len(replies) < expected_count:
             # If all the declared bytes of a string have arrived and the string still has not ended, it is
             # longer than its header says.
             string_exceeds_its_length = missing <= 0
-            if string_exceeds_its_length or missing > max_bytes:
+            if string_exceeds_its_length or missing > bytes_allowed:
                 raise ValueError("reply is too long")
             if missing > _CHUNK_BYTES:
                 # Only a string can be this long. `rest` holds the string's header and its first bytes.
@@ -304,16 +302,17 @@ class RawConnection:
                     size = len(beginning) + missing - 2  # without the final \r\n
                     await on_big_reply(reply_index, size)
                 replies.append(await self._read_big_string(beginning, missing, on_progress))
-                max_bytes -= missing
+                bytes_allowed -= missing
                 rest = b""
                 missing = 1
                 continue
             data = await self._read_more(rest, missing, on_progress)
             received_size = len(data) - len(rest)
-            max_bytes -= received_size
+            bytes_allowed -= received_size
             rest, missing, extra_reply_count = self._parse(label, data, replies)
             expected_count += extra_reply_count
-        if len(replies) != expected_count or len(replies) < count:  # empty lists lower `expected_count`
+        has_surplus = len(replies) > expected_count
+        if has_surplus or len(replies) < count:  # empty lists can lower `expected_count` below `count`
             raise ValueError("number of replies does not match number of commands")
         return replies
 
@@ -346,6 +345,8 @@ class RawConnection:
 
         Returns the unparsed data, the minimum number of bytes that the next reply still needs, and the number
         of extra replies to expect. Extra replies come from lists, because each item counts as a reply.
+
+        A number of bytes that is 0 or less means that a string is longer than its declared length.
         """
         # Two shortcuts: the data has only OKs, or only numbers.
         if data.startswith(_OK):

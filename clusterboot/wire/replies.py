@@ -274,6 +274,7 @@ def explain_reply(reply: Rejected, node: str) -> Problem:
                 option_message = _OPTION_MESSAGES[code].format(node=node)
                 return problem._replace(option_message=option_message)
             return problem
+    # The reply matches none of the known errors.
     if reply.command != "CLUSTER SETSLOT":
         kind = Kind.OTHER
     elif "SETSLOT only with" in reply:

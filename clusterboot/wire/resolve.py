@@ -73,19 +73,15 @@ async def resolve_announced(
         host, reached_ip = hosts[node.name]
         if is_ip_address(host):
             return node
-        if node.announce:  # the name comes from the topology
-            announce = node.announce
-            deadline = until
-        else:
-            announce = Announce(host)
-            deadline = asyncio.get_running_loop().time() + _LOOKUP_SECONDS
+        is_from_topology = node.announce is not None
+        deadline = until if is_from_topology else asyncio.get_running_loop().time() + _LOOKUP_SECONDS
         try:
             async with asyncio.timeout_at(deadline):
                 addresses = await resolve(host, node.port)
         except OSError as error:
             # Only a name from the topology must resolve here. If the name comes from the node's settings, it
             # is enough that the other nodes can resolve it.
-            if node.announce is not None:
+            if is_from_topology:
                 timed_out = isinstance(error, TimeoutError)
                 fault = "could not be resolved in time" if timed_out else "does not resolve"
                 message = f"other nodes cannot meet {node.name}, because its announced name {host} {fault}."
@@ -93,6 +89,7 @@ async def resolve_announced(
                 return node_problem("name-not-resolved", message, node.name, hint=hint)
             addresses = ()  # so `reached_ip` is chosen below
         ip = _ip_for_other_nodes(addresses, reached_ip)
+        announce = node.announce or Announce(host)
         numeric_announce = announce._replace(host=ip)
         return node._replace(announce=numeric_announce)
 

@@ -205,19 +205,19 @@ class ReplyReader:
         The dropped lines do not count toward MAX_BYTES.
         """
         matches = []
-        tail = ""  # the start of a line that is not complete yet
+        partial_line = ""
         unread_bytes = length
         while unread_bytes:
-            part = await self._read_exactly(min(unread_bytes, _CHUNK_BYTES))
-            unread_bytes -= len(part)
-            *lines, tail = (tail + part).split("\n")
+            chunk = await self._read_exactly(min(unread_bytes, _CHUNK_BYTES))
+            unread_bytes -= len(chunk)
+            *lines, partial_line = (partial_line + chunk).split("\n")
             for line in lines:
                 if line_filter in line:
                     matches.append(line)
                 else:
                     self._bytes_left += len(line) + 1  # refund the dropped line and its \n
         await self._read_exactly(2)  # skip the final \r\n
-        return _decode("\n".join([*matches, tail]))
+        return _decode("\n".join([*matches, partial_line]))
 
     async def _read_exactly(self, length: int) -> str:
         if length > self._bytes_left:

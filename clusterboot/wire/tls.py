@@ -56,6 +56,7 @@ def tls_context(tls: Tls) -> ssl.SSLContext:
 
 
 def _check_pem_file(path: Path, setting: str, pem_label: bytes, content: str) -> None:
+    """Raise UsageError unless the file is readable and has `pem_label`. `content` names what it must hold."""
     try:
         if not path.is_file():
             reason = "it is not a file" if path.exists() else "it does not exist"

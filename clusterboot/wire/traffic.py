@@ -142,7 +142,8 @@ def redact_reply(command: Command, reply: Reply) -> str:
         return _redact_error(command, reply)
     if log_visibility(name) == "all":
         return _format_reply(reply)
-    if not isinstance(reply, (str, list)) or reply in _STATUS_REPLIES:  # it cannot contain user data
+    # A number, nil or a status cannot contain user data.
+    if not isinstance(reply, (str, list)) or reply in _STATUS_REPLIES:
         return _format_reply(reply)
     if name == "CONFIG GET" and isinstance(reply, list):
         words = [word for word in reply if isinstance(word, str)]
