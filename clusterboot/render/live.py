@@ -177,8 +177,9 @@ def _add_nodes(page: Page, run: RunReporter, *, is_moving: bool) -> None:
     health_by_name = {name: None if name in run.away else verdict.nodes.get(name) for name in target.places}
     state_by_name = words.node_states(health_by_name)
     max_rows = min(MAX_ROWS, page.console.height - _LINES_BESIDE_TABLE)
+    is_table_short = len(state_by_name) <= max_rows
     # While slots or keys move, skip the table, because only the nodes that are not ready are of interest.
-    if not is_moving and len(state_by_name) <= max_rows:
+    if is_table_short and not is_moving:
         peer_count = len(state_by_name) - 1
         sees_cells = [_sees_cell(name, health, peer_count) for name, health in health_by_name.items()]
         state_cells: list[Part] = [
@@ -191,7 +192,12 @@ def _add_nodes(page: Page, run: RunReporter, *, is_moving: bool) -> None:
             Column("", sees_cells, drop_rank=1),
             Column("", state_cells),
         )
-        return
+    else:
+        _add_unready_nodes(page, state_by_name)
+
+
+def _add_unready_nodes(page: Page, state_by_name: dict[str, str]) -> None:
+    """Add a line for each state other than "ready", with the names of the nodes in that state."""
     names_by_state: dict[str, list[str]] = {}
     for name, state in state_by_name.items():
         if state != "ready":
@@ -232,7 +238,7 @@ def watch(
         page = Page(console)
         age_seconds = int(clock() - poll_time)
         age = duration(age_seconds)
-        is_late = age_seconds > interval + 1
+        is_late = age_seconds > interval + 1  # allow a second for the poll itself
         is_first_poll = not poll_time_of_day
         if is_first_poll:
             check_note = f"first check running for {age}"
@@ -255,14 +261,15 @@ def watch(
         status_page = page
         poll_time = now
         poll_time_of_day = now_time_of_day
-        if live is None:
-            status_text = _text_without_activity(console, result)
-            if status_text != printed_text:
-                if printed_text:
-                    console.print()  # an empty line after the previous status
-                console.print(poll_time_of_day)
-                status_page.print()
-            printed_text = status_text
+        if live is not None:
+            return  # the next frame of the live screen, which is started below, shows the new page
+        status_text = _text_without_activity(console, result)
+        if status_text != printed_text:
+            if printed_text:
+                console.print()  # an empty line after the previous status
+            console.print(poll_time_of_day)
+            status_page.print()
+        printed_text = status_text
 
     live = _start_live(console, draw, transient=False) if can_redraw(console) else None
     try:

@@ -132,7 +132,7 @@ class Page:
         self.drawn_lines: list[list[Segment]] = []  # the lines, as they were last rendered
         self.has_headline = False  # whether the first line is a summary
         self._details_start = 0  # the index in `parts` where the details begin, or 0 if there are none
-        self._last_line: list[RenderableType] = []
+        self._last_line: list[RenderableType] = []  # once set: an empty line, and then the line itself
         self._ascii = console.options.ascii_only
 
     def line(self, *parts: Part, hang: int | None = 2) -> None:
@@ -189,22 +189,26 @@ class Page:
         If a page with a headline is taller than the terminal, the summary is printed below the details, where
         it stays visible. If the summary alone is too tall, its first line is repeated at the end.
         """
+        parts = [*self.parts, *self._last_line]
+        may_reorder = self.has_headline and self.console.is_terminal
+        if may_reorder and self._would_scroll(parts):
+            parts = self._parts_with_summary_last()
+        if lines := self._render(self.console.options, parts):
+            self.console.print(Segments(_trim_padding(lines)), crop=False)
+
+    def _parts_with_summary_last(self) -> list[RenderableType]:
         has_details = self._details_start > 0
         summary_end = self._details_start if has_details else len(self.parts)
         summary = self.parts[:summary_end]
         details = self.parts[summary_end:]
-        parts = [*summary, *details, *self._last_line]
-        may_reorder = self.has_headline and self.console.is_terminal
-        if may_reorder and self._would_scroll(parts):
-            parts = []
-            if details:
-                empty_line, *content = details
-                parts += [*content, empty_line]
-            parts += [*summary, *self._last_line]
-            if self._would_scroll([*summary, *self._last_line]):
-                parts += ["", *summary[:1]]  # an empty line, and the headline again
-        if lines := self._render(self.console.options, parts):
-            self.console.print(Segments(_trim_padding(lines)), crop=False)
+        parts: list[RenderableType] = []
+        if details:
+            empty_line, *content = details
+            parts += [*content, empty_line]
+        parts += [*summary, *self._last_line]
+        if self._would_scroll([*summary, *self._last_line]):
+            parts += ["", *summary[:1]]  # an empty line, and the headline again
+        return parts
 
     def _would_scroll(self, parts: Sequence[RenderableType]) -> bool:
         """Return whether the first line will have scrolled off by the time the shell shows its prompt."""
@@ -334,6 +338,8 @@ class _Table(NamedTuple):
             is_only_column = len(shown) == 1
             if is_required or is_only_column:
                 continue
+            # An optional column is dropped before any column shrinks. Other columns are dropped only if
+            # shrinking is not enough.
             if rank >= OPTIONAL:
                 widths = [filled.width for filled in shown]
             else:
@@ -347,7 +353,7 @@ class _Table(NamedTuple):
         widths = [filled.width for filled in shown]
         min_widths = [filled.min_width for filled in shown]
         excess = self._total_width(widths) - max_width
-        for _ in range(excess):
+        for _ in range(excess):  # each pass narrows the widest column that can shrink by one character
             shrinkable = [index for index, width in enumerate(widths) if width > min_widths[index]]
             if not shrinkable:
                 break
@@ -363,7 +369,8 @@ def _shorten_middle(text: Text, width: int) -> Text:
     """Shorten `text` in the middle, because node names differ at the start (host) or the end (number)."""
     if text.cell_len <= width:
         return text
-    tail_length = (width - 1) // 3
-    head = text[: width - 1 - tail_length]
+    kept_length = width - 1  # the ellipsis takes one character
+    tail_length = kept_length // 3
+    head = text[: kept_length - tail_length]
     tail = text[len(text) - tail_length :]
     return head.append("…").append_text(tail)

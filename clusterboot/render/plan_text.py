@@ -109,8 +109,8 @@ def _add_rows(page: Page, steps: Sequence[Step], limit: int) -> None:
     has_two_names = isinstance(steps[0], kinds.Replicate | kinds.Failover | kinds.Detach | kinds.TakeOver)
     if has_two_names and not _fits(page, [nodes, details]):
         # Put the second name below the first, so that neither is truncated.
-        is_sentence = isinstance(steps[0], kinds.TakeOver)
-        hang = 8 if is_sentence else None  # None never wraps
+        # Only a takeover's detail may wrap, because it is as long as a sentence.
+        hang = 8 if isinstance(steps[0], kinds.TakeOver) else None
         for node, detail in zip(nodes, details, strict=True):
             page.line(f"    {node}", hang=None)
             page.line(f"      {detail}", hang=hang)
@@ -219,12 +219,12 @@ def _format_peer(meet: Meet) -> str:
     return f"{sanitize(meet.peer)} ({sanitize(address + bus)})"
 
 
-def _add_moves(page: Page, planned: Sequence[MoveSlots], moves: Sequence[PlannedMove], limit: int) -> None:
+def _add_moves(page: Page, bare_steps: Sequence[MoveSlots], moves: Sequence[PlannedMove], limit: int) -> None:
     """Add the first `limit` moves.
 
-    The moves come from `moves`, which has key counts. If `moves` is empty, they come from `planned`.
+    Each of the `moves` is a step with its key count. `bare_steps` is shown only if `moves` is empty.
     """
-    steps = [move.step for move in moves] if moves else planned
+    steps = [move.step for move in moves] if moves else bare_steps
     slots = sum(len(step.slots) for step in steps)
     contents = large_count(slots, "slot")
     if moves:
@@ -251,7 +251,7 @@ def _add_move_rows(page: Page, steps: Sequence[MoveSlots], moves: Sequence[Plann
         cells_by_title["keys"] = [f"{move.keys:,}" for move in moves]
         cells_by_title["by"] = [move.method for move in moves]
     titled_columns = [[title, *cells] for title, cells in cells_by_title.items()]
-    if _fits(page, titled_columns):
+    if _fits(page, titled_columns):  # "ranges" does not count, because the table can drop that column
         columns = []
         for title, cells in cells_by_title.items():
             is_numeric = title in ("slots", "keys")

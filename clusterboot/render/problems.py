@@ -86,10 +86,7 @@ def add(page: Page, problems: Sequence[Problem], label: Part) -> None:
     shown = list(_first_of_each_code(group_problems(problems)))
     for index, (group, omitted_count) in enumerate(shown):
         problem = group.problem
-        first_line, *other_lines = _safe_lines(problem.message)
-        # `next_code` and `next_hint` stay empty unless another group comes right after this one.
-        next_code = ""
-        next_hint = ""
+        hint = format_advice(problem)
         is_last = index == len(shown) - 1
         # If groups were omitted after this one, the line that counts them comes next instead of a group.
         is_followed_by_group = not is_last and omitted_count == 0
@@ -97,10 +94,14 @@ def add(page: Page, problems: Sequence[Problem], label: Part) -> None:
             next_group, _ = shown[index + 1]
             next_code = next_group.problem.code
             next_hint = format_advice(next_group.problem)
-        hint = format_advice(problem)
-        is_like_next = problem.code == next_code and hint == next_hint
-        code_suffix = "" if is_like_next else f" [{sanitize(problem.code)}]"
+        else:
+            next_code = next_hint = ""
+        # A hint or code that consecutive groups share is printed with the last of these groups.
+        shares_hint = hint == next_hint
+        shares_hint_and_code = shares_hint and problem.code == next_code
+        code_suffix = "" if shares_hint_and_code else f" [{sanitize(problem.code)}]"
         prefix = _message_prefix(problem, label)
+        first_line, *other_lines = _safe_lines(problem.message)
         page.line(*prefix, first_line, (code_suffix, DIM), hang=len(margin))
         for line in other_lines:
             page.line((f"    {line}", DIM), hang=4)
@@ -109,7 +110,7 @@ def add(page: Page, problems: Sequence[Problem], label: Part) -> None:
         if omitted_count:
             more = f" and {omitted_count} more like these; -o json lists them all"
             page.line(label, (more, DIM), hang=len(margin))
-        if hint and hint != next_hint:
+        if hint and not shares_hint:
             _add_hint(page, hint, margin)
     if label == REASON:
         _add_explain_hint(page, problems)
@@ -118,8 +119,8 @@ def add(page: Page, problems: Sequence[Problem], label: Part) -> None:
 def _add_hint(page: Page, hint: str, margin: str) -> None:
     # Hints are never truncated, because a command with a node missing is useless.
     first_line, *other_lines = hint.split("\n")
-    indent = len("→ 1. ") if _NUMBERED_STEP.match(first_line) else len("→ ")
-    page.line((f"{margin}→ ", DIM), sanitize(first_line, MAX_HINT), hang=len(margin) + indent)
+    marker = "→ 1. " if _NUMBERED_STEP.match(first_line) else "→ "  # wrapped text lines up after it
+    page.line((f"{margin}→ ", DIM), sanitize(first_line, MAX_HINT), hang=len(margin) + len(marker))
     for line in other_lines:
         if _NUMBERED_STEP.match(line):
             hang = len(margin) + len("  1. ")

@@ -69,14 +69,14 @@ class Speed(NamedTuple):
             return 0.0
         first = self.events[0]
         last = self.events[-1]
-        amount: int = getattr(last, field)
+        last_amount: int = getattr(last, field)
         window_seconds = last.seconds - first.seconds
         if window_seconds >= _MIN_RATE_SECONDS:
             first_amount: int = getattr(first, field)
-            return (amount - first_amount) / window_seconds
+            return (last_amount - first_amount) / window_seconds
         # The events are too close together, so measure from the start of the move or the copy.
         if last.seconds >= _MIN_RATE_SECONDS:
-            return amount / last.seconds
+            return last_amount / last.seconds
         return 0.0
 
     def seconds_left(self) -> float | None:
@@ -121,6 +121,7 @@ class Speed(NamedTuple):
             else:
                 estimated_total = max(last.keys, last.total_keys)
                 yield f"{last.keys:,} of about {estimated_total:,} keys"
+        # Prefer the rate in keys. Without one, use the unit of `completion`, which is slots for a move.
         key_rate = self.rate("keys")
         if last.total_keys and key_rate:
             yield f"{key_rate:,.0f} keys/s"
@@ -331,19 +332,21 @@ class LogReporter(RunReporter):
             if self.note and self.note not in self._written_notes:
                 self._written_notes.add(self.note)
                 self._write_line(f"  {self.note}")
-        elif not isinstance(event, Phase):
+        elif isinstance(event, Phase):
+            pass  # the same phase with a new detail needs no line
+        else:
             silent_seconds = self.clock() - self._written_at
             if silent_seconds >= PROGRESS_SECONDS:
                 self._write_progress_if_new()
 
     def _show_warnings(self, warnings: Sequence[Problem]) -> None:
+        printed = warnings
         if self._groups:
+            # Under GitHub Actions, real warnings become annotations, and only the notes are printed.
             annotated = [problem for problem in warnings if not words.is_note(problem)]
             for group in group_problems(annotated):
                 self._write_command_if_grouping("warning", group.text, title=group.problem.code)
-            printed: Sequence[Problem] = [problem for problem in warnings if words.is_note(problem)]
-        else:
-            printed = warnings
+            printed = [problem for problem in warnings if words.is_note(problem)]
         if printed:
             problems.print_warnings(self._console, printed)
 
@@ -408,7 +411,7 @@ def exchange_printer(console: Console) -> Callable[[Exchange], None]:
 
     def show(exchange: Exchange) -> None:
         node = escape(f"{exchange.node} ")
-        sent = escape(exchange.command)
+        command = escape(exchange.command)
         multiline_reply = truncate_with_note(exchange.reply.strip(), MAX_REPLY_LENGTH)
         reply = escape(_LINE_ENDS.sub(" | ", multiline_reply))
         if console.is_terminal:
@@ -418,13 +421,13 @@ def exchange_printer(console: Console) -> Callable[[Exchange], None]:
             two_thirds = available * 2 // 3
             room_beside_reply = available - cell_len(reply)
             command_width = max(two_thirds, room_beside_reply)
-            sent = truncate(sent, command_width)
-            reply = truncate(reply, available - cell_len(sent))
+            command = truncate(command, command_width)
+            reply = truncate(reply, available - cell_len(command))
         style = console.get_style(WARN if exchange.failed else DIM)
         with suppress(*CLOSED_STREAM_ERRORS):
             # Write to the file directly. That is ten times as fast as `console.print`, and a run may send
             # thousands of commands.
-            line = style.render(node + sent + arrow + reply, color_system=colors)
+            line = style.render(node + command + arrow + reply, color_system=colors)
             console.file.write(line + "\n")
             console.file.flush()
 

@@ -20,7 +20,8 @@ from clusterboot.render import words
 from clusterboot.render.words import sanitize
 from clusterboot.topology import Auth, Node, Tls, Topology
 
-# Maps each password source (an Auth without a username) to its shell variable and the lines that set it.
+# Maps each password source (an Auth without a username) to a (reference, assignment) pair: "$password_1",
+# and the lines that set this shell variable.
 Passwords = dict[Auth, tuple[str, str]]
 
 _VARIABLE_NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*", re.ASCII)
@@ -93,6 +94,7 @@ def script(topology: Topology, plan: Plan, file: str | None = None) -> str:
 
 def _blocks(topology: Topology, plan: Plan, file: str | None) -> Iterator[str]:
     function_by_node = {node.name: f"node_{number}" for number, node in enumerate(topology.nodes, 1)}
+    # The script refers to a node by its shell function, so `all_nodes` and `replicas` hold function names.
     all_nodes = list(function_by_node.values())
     cluster_size = count_of(len(all_nodes), "node")
     has_slots = any(isinstance(step, AddSlots) for step in plan.steps)
@@ -224,9 +226,10 @@ def _password_variables(topology: Topology) -> Passwords:
         has_password = source != Auth()
         if not has_password or source in passwords:
             continue
-        # The name goes inside "${NAME:?…}", so replace anything that could be a quote, brace or expansion.
-        name = re.sub(r"[^A-Za-z0-9_.:,\[\] -]", "?", _comment_text(node.name))
-        description = f"the password of {name}"
+        # The node's name goes into the message of "${NAME:?…}", so replace anything that could be a quote,
+        # brace or expansion.
+        node_name = re.sub(r"[^A-Za-z0-9_.:,\[\] -]", "?", _comment_text(node.name))
+        description = f"the password of {node_name}"
         comment = ""
         if source.password_file is not None:
             expression = f"$(cat <{quote(str(source.password_file))})"
@@ -235,8 +238,9 @@ def _password_variables(topology: Topology) -> Passwords:
         else:
             unreadable_count += 1
             variable = "REDISCLI_AUTH" if unreadable_count == 1 else f"REDISCLI_AUTH_{unreadable_count}"
-            comment = "# This password is in plain text in the topology, so it is omitted here.\n"
-            if source.password_env is not None:
+            if source.password_env is None:
+                comment = "# This password is in plain text in the topology, so it is omitted here.\n"
+            else:
                 invalid_name = _comment_text(source.password_env)
                 comment = f"# A shell cannot read the variable {invalid_name} that the topology names.\n"
             expression = _required_variable(variable, error=f"set it to {description}")
