@@ -72,7 +72,7 @@ def add_node_table(
     order = list(_tree_order({row.name: row.primary for row in rows}))
     shown = [row_by_name[name] for name, _ in order]
     roles = [_role_cell(row_by_name[name], branch, topology) for name, branch in order]
-    answering = [row for row in rows if row.id is not None]
+    answering = [row for row in rows if row.id is not None]  # a node that does not answer has no ID
     isolated = words.isolated_nodes({row.name: row.unseen for row in answering})
     # The lists below stay empty if their column is not needed. `Page.table` omits a column without cells.
     versions = []
@@ -88,7 +88,7 @@ def add_node_table(
     responses = []
     role_rank = 1
     slots_rank = 0  # never dropped
-    if slow is not None:
+    if slow is not None:  # the activity is shown, even if no node is slow
         operations = [_ops_cell(row) for row in shown]
         responses = [_response_cell(row, slow) for row in shown]
         # If the activity columns need the room, drop the role and slots columns first. Their values rarely
@@ -212,8 +212,8 @@ def add_placement(
     addresses = [sanitize(node.address) if node.address != node.name else "" for node in nodes]
     roles = [] if topology.slots == "none" else [place.role for place in places]
     if balanced is None:
-        sizes = [len(place.slots) for place in places]
-        shares = [f"{size:,} ({words.slot_percent(size)}%)" if size else "" for size in sizes]
+        slot_counts = [len(place.slots) for place in places]
+        shares = [f"{count:,} ({words.slot_percent(count)}%)" if count else "" for count in slot_counts]
         share_column = Column("share", shares, drop_rank=2, right=True)
     else:
         shares = [share_of(balanced.by, balanced.before, name) for name, _ in order]
@@ -244,8 +244,9 @@ def add_forecast(
         order = members + removed
     else:
         changed = _in_changed_shards(forecast)
-        order = removed + [(name, branch) for name, branch in members if name in changed]
-        order = order[:MAX_NODES]
+        changed_members = [(name, branch) for name, branch in members if name in changed]
+        # The removed nodes come first here, so that they are the last to be cut off.
+        order = (removed + changed_members)[:MAX_NODES]
     if not order:
         return
     names = [name for name, _ in order]

@@ -70,10 +70,10 @@ def up(page: Page, result: results.UpResult, *, verbose: bool = False, connect: 
 
 def _add_outcome(page: Page, result: results.UpResult, *, verbose: bool) -> None:
     shape = words.cluster_shape(result.topology, result.target, meet_only=result.mesh_only)
+    shape += tables.version_suffix(result.nodes)
     mesh_only = result.mesh_only or result.topology.slots == "none"
     unchanged = not result.changed
     head = _headline(ready=result.verdict.ready, mesh_only=mesh_only, already=unchanged)
-    shape += tables.version_suffix(result.nodes)
     if unchanged:
         page.line(head, f": {shape}; nothing to do")
     else:
@@ -123,28 +123,33 @@ def _add_dry_run(page: Page, result: results.UpResult) -> None:
     if result.plan.steps or changes_later:
         _add_changes(page, result, open_slots_note)
     elif result.verdict.ready:
-        # If the verdict is ready but the result is not, the goal was only a mesh.
-        mesh_only = not result.ready
-        head = _headline(ready=True, mesh_only=mesh_only, already=True)
-        shape += tables.version_suffix(result.nodes)
-        if result.open_slots:
-            outcome = open_slots_note
-        elif result.stops.due:
-            outcome = f"{count_of(len(result.stops.due), 'retired server')} would be stopped"
-        elif any(warning.kind is Kind.LOAD_UNKNOWN for warning in result.warnings):
-            outcome = "whether slots would move is not known"
-        else:
-            outcome = "nothing to do"
-        page.line(head, f": {shape}; {outcome}")
-        if result.balanced is not None and len(result.topology.nodes) <= tables.MAX_NODES:
-            page.start_details()
-            tables.add_placement(page, result.topology, result.target, result.balanced)
+        _add_already_ready(page, result, shape, open_slots_note)
     else:
         clients = "" if result.mesh_only else served_suffix(result.verdict.served)
         page.line(("No steps missing", HEADING), f": {shape}, but not Ready yet{clients}")
         if result.open_slots:
             page.line(f"  {open_slots_note}")
         problems.add(page, result.verdict.reasons, problems.REASON)
+
+
+def _add_already_ready(page: Page, result: results.UpResult, shape: str, open_slots_note: str) -> None:
+    """Add what a dry run predicts if the verdict is ready and the plan has no steps."""
+    # The verdict is ready, so a result that is not ready means that the goal was only a mesh.
+    mesh_only = not result.ready
+    head = _headline(ready=True, mesh_only=mesh_only, already=True)
+    version = tables.version_suffix(result.nodes)
+    if result.open_slots:
+        outcome = open_slots_note
+    elif result.stops.due:
+        outcome = f"{count_of(len(result.stops.due), 'retired server')} would be stopped"
+    elif any(warning.kind is Kind.LOAD_UNKNOWN for warning in result.warnings):
+        outcome = "whether slots would move is not known"
+    else:
+        outcome = "nothing to do"
+    page.line(head, f": {shape}{version}; {outcome}")
+    if result.balanced is not None and len(result.topology.nodes) <= tables.MAX_NODES:
+        page.start_details()
+        tables.add_placement(page, result.topology, result.target, result.balanced)
 
 
 def _add_changes(page: Page, result: results.UpResult, open_slots_note: str) -> None:
@@ -157,8 +162,8 @@ def _add_changes(page: Page, result: results.UpResult, open_slots_note: str) -> 
     if result.forecast:
         fresh_count = len(result.forecast.after.keys() - result.forecast.before.keys())
     expected_groups = 1 + fresh_count  # the cluster is one group, and each fresh node is a group of its own
-    all_groups_are_single_nodes = plan.groups >= len(topology.nodes)
-    if plan.groups > expected_groups and not all_groups_are_single_nodes:
+    some_nodes_know_each_other = plan.groups < len(topology.nodes)
+    if plan.groups > expected_groups and some_nodes_know_each_other:
         page.line(f"  the nodes currently form {plan.groups} groups that do not know each other", hang=4)
     # Say so if a new cluster would start with keys. A reused server may have loaded an old dump.rdb.
     keys_by_node = {row.name: row.keys for row in result.nodes if row.keys}
@@ -240,9 +245,8 @@ def standalone(page: Page, result: results.StandaloneResult) -> None:
     page.line(("✗ ", BAD), (main_reason.message.removesuffix("."), BAD), f" ({server})")
     problems.add(page, obstacles, problems.REASON)
     steps = [sanitize(step, MAX_MESSAGE) for step in main_reason.advice.split("\n")]
-    has_several_steps = len(steps) > 1
-    is_conversion = has_several_steps and main_reason.kind is not Kind.FENCED
-    if not is_conversion:
+    if len(steps) == 1 or main_reason.kind is Kind.FENCED:
+        # This advice is not a list of steps for converting the server, so show it as an ordinary hint.
         first_line, *other_lines = steps
         page.line(("  → ", DIM), first_line, hang=4)
         for line in other_lines:
@@ -280,16 +284,18 @@ def roll(page: Page, result: results.RollResult, commands: Mapping[str, str]) ->
     nodes_per_change = Counter(change for _, change in result.changes)
     for change, count in nodes_per_change.items():
         page.line(f"  changed on {count_of(count, 'node')}: {sanitize(change, MAX_MESSAGE)}", hang=4)
-    if result.dry_run and result.steps:
-        tables.add_forecast(page, result.topology, forecast_roll(result))
-    page.start_details()
     if result.dry_run:
+        if result.steps:
+            tables.add_forecast(page, result.topology, forecast_roll(result))
+        page.start_details()
         for position, step in enumerate(result.steps, 1):
             page.line(f"  {position:>2}. {sanitize(describe_step(step), MAX_MESSAGE)}", hang=6)
             if isinstance(step, Restart):
                 page.line((f"      {sanitize(commands[step.node], MAX_MESSAGE)}", DIM), hang=8)
-    elif len(result.nodes) <= tables.MAX_NODES:
-        tables.add_node_table(page, result.topology, result.nodes)
+    else:
+        page.start_details()
+        if len(result.nodes) <= tables.MAX_NODES:
+            tables.add_node_table(page, result.topology, result.nodes)
 
 
 def call(page: Page, result: results.CallResult, *, closed: bool = False, slow_log: bool = False) -> None:
@@ -328,17 +334,20 @@ def _reply_lines(reply: object, margin: str = "") -> Iterator[str]:
 
 def down(page: Page, result: results.DownResult) -> None:
     """Add what was stopped or reset, and what became of the keys."""
-    fate = "kept" if result.kept else "deleted"
-    stopped_suffix = f", {inflect('its', result.stopped)} keys {fate}"
-    gone_suffix = "" if result.kept else f", {inflect('its', result.gone)} keys deleted"
-    outcomes = (
-        (result.stopped, "spawned server", f"stopped{stopped_suffix}"),
-        (result.gone, "spawned server", f"had already exited{gone_suffix}"),
-        (result.reset, "node", "reset, now empty and in no cluster"),
-    )
-    for names, noun, outcome in outcomes:
-        if names:
-            page.line(f"{count_of(len(names), noun)} {outcome}: ", (join_names(names, _MAX_NAMES), DIM))
+
+    def add_line(sentence: str, names: tuple[str, ...]) -> None:
+        page.line(f"{sentence}: ", (join_names(names, _MAX_NAMES), DIM))
+
+    if result.stopped:
+        servers = count_of(len(result.stopped), "spawned server")
+        fate = "kept" if result.kept else "deleted"
+        add_line(f"{servers} stopped, {inflect('its', result.stopped)} keys {fate}", result.stopped)
+    if result.gone:
+        servers = count_of(len(result.gone), "spawned server")
+        deleted = "" if result.kept else f", {inflect('its', result.gone)} keys deleted"
+        add_line(f"{servers} had already exited{deleted}", result.gone)
+    if result.reset:
+        add_line(f"{count_of(len(result.reset), 'node')} reset, now empty and in no cluster", result.reset)
     is_page_empty = not page.parts
     if is_page_empty:
         page.line("Nothing to stop: 'up --spawn' has no servers running for this file")

@@ -50,11 +50,11 @@ def restore(page: Page, result: RestoreResult, direction: str) -> None:
             return "would be"
         return "was" if number == 1 else "were"
 
-    wrong_shard = "in a shard that did not own the slot"
     expired_outcome = "had expired or been deleted" if result.live else "had expired since the backup"
+    outdated_outcome = "skipped as outdated (in a shard that did not own the slot)"
     counted_outcomes = (
         (result.expired, expired_outcome),
-        (result.outdated, f"{verb_for(result.outdated)} skipped as outdated ({wrong_shard})"),
+        (result.outdated, f"{verb_for(result.outdated)} {outdated_outcome}"),
         (result.kept, f"already existed and {verb_for(result.kept)} kept"),
         (result.replaced, f"already existed and {verb_for(result.replaced)} replaced"),
     )
@@ -81,8 +81,9 @@ def _add_memory(page: Page, result: RestoreResult) -> None:
         verdict = "no primary has maxmemory set"
     else:
         verdict = f"they fit: the fullest primary would use {result.fullest_percent}% of its maxmemory"
-    size_suffix = "more memory" if result.replaced else "of memory"
-    page.line(f"  the keys need about {format_size(result.memory)} {size_suffix}; {verdict}", hang=4)
+    size = format_size(result.memory)
+    needed = f"{size} more memory" if result.replaced else f"{size} of memory"
+    page.line(f"  the keys need about {needed}; {verdict}", hang=4)
 
 
 def compare(page: Page, result: CompareResult, source: str, target: str) -> None:
@@ -115,7 +116,7 @@ def migrate(page: Page, result: MigrateResult, source: str, target: str, *, swit
     """Add what was migrated and what is left to do. For a dry run, add whether the keys fit."""
     copy = result.copy
     if not copy.dry_run:
-        copy = copy._replace(keys=result.keys)
+        copy = copy._replace(keys=result.keys)  # report the keys at the cutover, not those first copied
     summary = _copy_summary(copy)
     direction = sanitize(f"{source} into {target}", MAX_MESSAGE)
     if result.pause_seconds is None:  # a dry run has no cutover

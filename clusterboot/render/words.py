@@ -35,7 +35,7 @@ MAX_MESSAGE = 4000
 MAX_NAME = 256
 MAX_HINT = 2000 * MAX_NAME  # long enough for a hint that names every node of the largest topology
 _MAX_COMBINING = 2  # the most combining marks in a row that are shown unescaped
-_MAX_RETIRED = 10
+_MAX_RETIRED = 10  # the most retired nodes, stopped nodes or takeovers that one line names
 _NODE_ID = re.compile("[0-9a-f]{40}")
 _RUNNER_COMMAND = re.compile(
     r"^([ \t]*):(?=:)"  # the first of two leading colons: ::error::text
@@ -44,7 +44,7 @@ _RUNNER_COMMAND = re.compile(
 )
 # Matches a clusterboot command that contains TOPOLOGY, the `command_lines` placeholder for the topology file.
 _PLACEHOLDER_COMMAND = re.compile(r"clusterboot (\w+|(?:restore|fault) \S+) TOPOLOGY\b")
-# The topology file that this process was given.
+# The topology file that this process was given, quoted for a shell. The dict avoids a global statement.
 _hint_file = {"file": "TOPOLOGY"}
 # The topology file that the current API call was given. It takes precedence over `_hint_file`.
 _call_file: ContextVar[str | None] = ContextVar("call_file", default=None)
@@ -243,8 +243,6 @@ def rebalance_lines(result: UpResult) -> Iterator[str]:
     from clusterboot.core.plan.steps import TakeOver
 
     moved = result.moved
-    stops = result.stops
-    all_stopped = set(stops.stopped) == set(result.retired)
     takeovers = [done.step for done in result.steps if isinstance(done.step, TakeOver)]
     if takeovers:
         phrases = [f"{step.node} took over from {step.peer}" for step in takeovers]
@@ -252,6 +250,9 @@ def rebalance_lines(result: UpResult) -> Iterator[str]:
     if moved.slots:
         keys = f" with {large_count(moved.keys, 'key')}" if moved.keys else ""
         yield f"{large_count(moved.slots, 'slot')}{keys} moved in {format_seconds(moved.seconds)}"
+    stops = result.stops
+    # If exactly the retired nodes were stopped, one line says both.
+    shares_one_line = set(stops.stopped) == set(result.retired)
     if result.retired:
         retired = join_names([node_label(name) for name in result.retired], _MAX_RETIRED)
         # Advise deleting only the entries that have a line in the file. --take-over also removes nodes that
@@ -259,9 +260,9 @@ def rebalance_lines(result: UpResult) -> Iterator[str]:
         listed = [entry for entry in result.topology.retire if entry.line and entry.name in result.retired]
         entries = "its entry" if len(listed) == 1 else "their entries"
         advice = f"; you can now delete {entries} under 'retire'" if listed and not stops.due else ""
-        outcome = "retired and stopped" if all_stopped else "retired"
+        outcome = "retired and stopped" if shares_one_line else "retired"
         yield f"{retired} {outcome}{advice}"
-    if stops.stopped and not all_stopped:
+    if stops.stopped and not shares_one_line:
         yield f"{join_names(stops.stopped, _MAX_RETIRED)} stopped"
 
 
@@ -307,9 +308,10 @@ def node_states(healths: Mapping[str, NodeHealth | None]) -> dict[str, str]:
     answering = {name: health for name, health in healths.items() if health is not None}
     isolated = isolated_nodes({name: health.unseen for name, health in answering.items()})
     without_own_role = {name for name, health in answering.items() if name in health.stale}
-    behind = isolated | without_own_role
+    unsettled = isolated | without_own_role
     return {
-        name: _node_state(name, health, isolated=isolated, behind=behind) for name, health in healths.items()
+        name: _node_state(name, health, isolated=isolated, unsettled=unsettled)
+        for name, health in healths.items()
     }
 
 
@@ -336,16 +338,16 @@ def isolated_nodes(unseen: Mapping[str, Sequence[str]]) -> set[str]:
     return isolated if most_are_connected else set()
 
 
-def _node_state(name: str, health: NodeHealth | None, isolated: set[str], behind: set[str]) -> str:
+def _node_state(name: str, health: NodeHealth | None, isolated: set[str], unsettled: set[str]) -> str:
     if health is None:
         return "away"
-    misses_only_isolated = isolated.issuperset(health.unseen)
-    if name in isolated or not misses_only_isolated:
+    misses_other_than_isolated = not isolated.issuperset(health.unseen)
+    if name in isolated or misses_other_than_isolated:
         return "joining"
     if health.unlisted:
         return "sees unlisted nodes"
-    knows_settled_roles = behind.issuperset(health.stale)
-    if name in behind or not knows_settled_roles:
+    is_wrong_about_settled_node = not unsettled.issuperset(health.stale)
+    if name in unsettled or is_wrong_about_settled_node:
         return "learning roles"
     if not health.in_sync:
         return "syncing"
@@ -377,8 +379,8 @@ def with_file(hint: str, source: str | None = None) -> str:
 
     If `source` is given, it is used instead of the current topology file.
     """
-    source = source or _call_file.get()
-    file = _quoted_file(source) if source else _hint_file["file"]
+    unquoted_file = source or _call_file.get()
+    file = _quoted_file(unquoted_file) if unquoted_file else _hint_file["file"]
 
     def fill_in(match: re.Match[str]) -> str:
         _files_shown.add(file)  # for `placeholder_was_shown`

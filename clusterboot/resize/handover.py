@@ -40,18 +40,19 @@ async def check_users(
     acl_lists = await ask_each(fleet, sources_and_targets, ACL_LIST)
     users = users_by_node(acl_lists)
     node_by_name = {node.name: node for node in topology.nodes}
-    faults = []
-    users_by_source: dict[str, list[str]] = {}
+    # First find the users that a target would lock out. Then refuse only for the users that are in use.
+    lockouts = []
+    locked_out_by_source: dict[str, list[str]] = {}
     for source, target in pairs:
         if source not in users or target not in users:
             continue  # one of the nodes did not list its users, which `setup_warnings` reports
         for user, fault in locked_out(users[source], users[target]).items():
             if user not in declared_users((node_by_name[source], node_by_name[target])):
-                faults.append((source, target, user, fault))
-                users_by_source.setdefault(source, []).append(user)
-    in_use = await users_in_use(fleet, users_by_source, warn)
+                lockouts.append((source, target, user, fault))
+                locked_out_by_source.setdefault(source, []).append(user)
+    in_use = await users_in_use(fleet, locked_out_by_source, warn)
     refusals: dict[tuple[str, str], Problem] = {}
-    for source, target, user, fault in faults:
+    for source, target, user, fault in lockouts:
         # After a failover, the source replicates the target, so the source's masteruser must work there too.
         is_target_replica_of_source = views[target].me.primary_id == views[source].id
         is_used_by_source = is_target_replica_of_source and user == views[source].config.get("masteruser")
@@ -94,28 +95,30 @@ async def index_warnings(fleet: Asker, views: Views, steps: Iterable[object]) ->
     """Return a warning for each move target that lacks a search index of its sources. Raises NodeFailed."""
     moves = _handovers((step for step in steps if isinstance(step, MoveSlots)), views)
     search_nodes = {name for name, view in views.items() if view.modules.keys() & {_SEARCH, _OLD_SEARCH}}
-    pairs = [(source, target) for source, target in moves if source in search_nodes]
-    sources_and_targets = chain.from_iterable(pairs)
+    search_moves = [(source, target) for source, target in moves if source in search_nodes]
+    sources_and_targets = chain.from_iterable(search_moves)
     names = sorted(search_nodes.intersection(sources_and_targets))
     replies = {name: await _list_indexes(fleet, views[name]) for name in names}
     warnings = list(rejection_notes({name: [reply] for name, reply in replies.items()}))
-    sources_by_target = group_pairs((target, source) for source, target in pairs)
+    sources_by_target = group_pairs((target, source) for source, target in search_moves)
     for target, sources in sources_by_target.items():
         needed: set[str] = set()
         for source in sources:
             needed.update(as_strings(replies[source]))
         target_reply = replies.get(target)  # None if the target has no search module
+        if isinstance(target_reply, Rejected):
+            continue  # the target's indexes are unknown
         missing = sorted(needed.difference(as_strings(target_reply)))
-        if missing and not isinstance(target_reply, Rejected):
-            noun = "indexes" if len(missing) > 1 else "index"
-            indexes = f"{noun} {join_few(missing)}"
-            message = f"{target} lacks the search {indexes}, so searches may miss the keys that move to it."
-            hint = "run the application's FT.CREATE on it once it has slots, which also indexes existing keys"
-            if _OLD_SEARCH in views[sources[0]].modules:
-                hint = "with RediSearch 1, build a new index whose name and documents share a {hash tag}. "
-                hint += "Do not run FT.DROP on the old one, because that deletes its documents"
-            problem = warning("search-index-left-behind", message, node=target, peer=sources[0], hint=hint)
-            warnings.append(problem)
+        if not missing:
+            continue
+        noun = "indexes" if len(missing) > 1 else "index"
+        indexes = f"{noun} {join_few(missing)}"
+        message = f"{target} lacks the search {indexes}, so searches may miss the keys that move to it."
+        hint = "run the application's FT.CREATE on it once it has slots, which also indexes existing keys"
+        if _OLD_SEARCH in views[sources[0]].modules:
+            hint = "with RediSearch 1, build a new index whose name and documents share a {hash tag}. "
+            hint += "Do not run FT.DROP on the old one, because that deletes its documents"
+        warnings.append(warning("search-index-left-behind", message, node=target, peer=sources[0], hint=hint))
     return warnings
 
 

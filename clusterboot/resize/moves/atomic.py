@@ -153,22 +153,23 @@ class JobMover:
             return
         is_target_full = "OOM" in job.message
         could_split_help = window.starved and len(slots) > 1
-        should_split = could_split_help and keys > _MAX_COPIED_KEYS
-        should_copy = not is_target_full and not should_split
+        prefers_split = could_split_help and keys > _MAX_COPIED_KEYS
+        should_copy = not is_target_full and not prefers_split
         sizes = KeySizes()  # no refusals, unless the keys are measured below
         if should_copy:
             sizes = await measure_copy(self.fleet, source, target, slots)
-        if should_copy and not sizes.refusals:
-            pace = CopyPace(sizes.key_bytes, key_counts)
-            await self._copy(source, target, slots, state, pace)
-        elif could_split_help:
-            # Fewer slots get fewer writes, so a smaller job is more likely to find a break in the writes.
-            self.pace.record_starvation(len(slots))
-            first_half, second_half = slots.take(len(slots) // 2)
-            await self._migrate(source, target, first_half, state)
-            await self._migrate(source, target, second_half, state)
-        else:
+            if not sizes.refusals:
+                pace = CopyPace(sizes.key_bytes, key_counts)
+                await self._copy(source, target, slots, state, pace)
+                return
+        # The slots are not copied, so splitting them is the only option left.
+        if not could_split_help:
             raise NodeFailed(window.failure_problem(job), *sizes.refusals)
+        # Fewer slots get fewer writes, so a smaller job is more likely to find a break in the writes.
+        self.pace.record_starvation(len(slots))
+        first_half, second_half = slots.take(len(slots) // 2)
+        await self._migrate(source, target, first_half, state)
+        await self._migrate(source, target, second_half, state)
 
     async def _run_job(self, window: Window, keys: int) -> Job:
         """Run up to three jobs for a window, and return the last one.
@@ -181,7 +182,8 @@ class JobMover:
             job = await window.run()
             if job.moved:
                 self.pace.learn(slots=len(window.slots), keys=keys, paused=job.paused, seconds=now() - start)
-            if job.moved or window.starved:
+                break
+            if window.starved:
                 break
             problem = await job_login_problem(self.fleet, window.source, window.target, job.message)
             if problem:
@@ -227,7 +229,7 @@ class JobMover:
         """Wait for a Valkey target to end a job whose source has died. Returns True if the job still runs.
 
         The next job must not start yet. Until the old job ends, the target deletes the keys that it has
-        received, and it would delete the next job's keys too.
+        received, and it would delete the next job's keys too. Only `CopyMover` needs `old_target`.
         """
 
         async def is_running() -> bool:

@@ -54,13 +54,13 @@ async def clear_stale_flags(
     """
     other_by_id = {view.id: view for view in views.values() if view.id not in (source.id, target.id)}
     peers = await read_peers(fleet, source, *other_by_id.values())
-    for peer in peers:
-        is_healthy_primary = peer.healthy and not peer.is_replica
-        if is_healthy_primary and peer.id in other_by_id:
-            third = other_by_id[peer.id]
-            async with keep_idle(third.name):
-                await _reclaim_one_slot(fleet, source, target, third)
-            return
+    healthy_primaries = [peer for peer in peers if peer.healthy and not peer.is_replica]
+    candidates = [other_by_id[peer.id] for peer in healthy_primaries if peer.id in other_by_id]
+    if not candidates:
+        return
+    third = candidates[0]
+    async with keep_idle(third.name):
+        await _reclaim_one_slot(fleet, source, target, third)
 
 
 async def _reclaim_one_slot(fleet: Asker, source: View, target: View, third: View) -> None:
@@ -77,10 +77,12 @@ async def _reclaim_one_slot(fleet: Asker, source: View, target: View, third: Vie
         seen = await read_peers(fleet, source, third)
         return any(peer.id == third.id and peer.epoch >= third_own_line.epoch for peer in seen)
 
+    await _send_claims(fleet, senders=[third], receiver=source, heard=epoch_known)
+
     async def slot_returned() -> bool:
         return slot in await _common_slots(fleet, source, target)
 
-    await _send_claims(fleet, senders=[third], receiver=source, heard=epoch_known)
+    # Then make the target list the slot under the third primary, and have the source claim it back.
     await send_setslot(fleet, target, [slot], "NODE", third.id)
     try:
         # The third primary does not claim the slot, so the target lists the slot under the source again, no

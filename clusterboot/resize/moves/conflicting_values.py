@@ -32,6 +32,7 @@ from clusterboot.wire.ask import Asker, as_text
 _PING_BYTES = (0, 14, 28, 42)
 # Max characters of a key name to show.
 _MAX_KEY_CHARS = 60
+# The start of a hint. `_save_refusal` appends the alternative.
 _STATE_DIRECTORY_HINT = "set CLUSTERBOOT_STATE to a writable directory; or, "
 
 Warn = Callable[[Problem], None]
@@ -51,22 +52,25 @@ async def outdated_keys(
     """
     database = 0
     outdated: defaultdict[int, list[str]] = defaultdict(list)
-    if await _is_unwritten_since_promotion(fleet, source):
-        counts = await node_keys.ask_in_db(fleet, source, database, *node_keys.count_commands(slots))
-        key_count_by_slot = {
-            slot: count for slot, count in zip(slots, counts, strict=True) if isinstance(count, int)
-        }
-        async for keys in node_keys.iter_keys(fleet, source, database, slots, key_count_by_slot):
-            at_target = await node_keys.ask_per_key(fleet, target, database, "EXISTS", keys)
-            for key, moved in zip(keys, at_target, strict=True):
-                if moved == 1 and (database, key) not in copies:
-                    outdated[slot_of(key)].append(key)
+    if not await _is_unwritten_since_promotion(fleet, source):
+        return outdated
+    counts = await node_keys.ask_in_db(fleet, source, database, *node_keys.count_commands(slots))
+    key_count_by_slot = {
+        slot: count for slot, count in zip(slots, counts, strict=True) if isinstance(count, int)
+    }
+    async for keys in node_keys.iter_keys(fleet, source, database, slots, key_count_by_slot):
+        exists_at_target = await node_keys.ask_per_key(fleet, target, database, "EXISTS", keys)
+        for key, moved in zip(keys, exists_at_target, strict=True):
+            if moved == 1 and (database, key) not in copies:
+                outdated[slot_of(key)].append(key)
     return outdated
 
 
 async def _is_unwritten_since_promotion(fleet: Asker, name: str) -> bool:
     fields = await read_replication(fleet, name)
     promoted_at = to_int(fields.get("second_repl_offset", ""))
+    # second_repl_offset is the first byte after the promotion, but master_repl_offset is the last byte so
+    # far. Adding 1 makes the two comparable.
     next_offset = to_int(fields.get("master_repl_offset", "")) + 1
     written = next_offset - promoted_at
     # If the node was never promoted, its second_repl_offset is not positive.

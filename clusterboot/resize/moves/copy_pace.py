@@ -85,12 +85,12 @@ class CopyPace:
         `keys` maps each nonempty slot to its key count. `served` is the number of slots that the target owns.
         """
         max_slots = min(self._MAX_SLOTS, served // self._SERVED_PER_SLOT)
-        slots = remaining[: max(1, max_slots)]
-        seconds = self._WINDOW_SECONDS + self._WINDOW_ROUND_TRIPS * self.round_trip
-        usual_work = max(self._MIN_WINDOW_WORK, seconds / self._slowness)
+        candidates = remaining[: max(1, max_slots)]
+        window_seconds = self._WINDOW_SECONDS + self._WINDOW_ROUND_TRIPS * self.round_trip
+        usual_work = max(self._MIN_WINDOW_WORK, window_seconds / self._slowness)
         max_work = self._window_share * usual_work
-        work_by_slot = {slot: self.work(slot, keys.get(slot, 0)) for slot in slots}
-        return leading_slots(slots, work_by_slot, max_work)
+        work_by_slot = {slot: self.work(slot, keys.get(slot, 0)) for slot in candidates}
+        return leading_slots(candidates, work_by_slot, max_work)
 
     def may_have_grown(self, slot: int, keys: int) -> bool:
         """Return whether a slot may have grown much since it was measured. `keys` is its key count now."""
@@ -109,7 +109,7 @@ class CopyPace:
         Most slots fit in one call. The keys of such a slot move together, so clients get no TRYAGAIN.
         """
         calls = ceil(self.work(slot, keys) / self._CALL_WORK)
-        return ceil(keys / calls)
+        return ceil(keys / calls)  # spread the keys evenly over the calls
 
     def depth(self, call_work: float, timeout: float) -> int:
         """Return how many calls may be in flight at once.
