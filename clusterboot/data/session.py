@@ -84,10 +84,10 @@ class Session:
         except TimeoutError:
             limit = duration(self.deadline.seconds)
             reason = f"not finished within {limit}" if self.deadline.bounded else f"no progress for {limit}"
-            hint = "use --timeout to set a longer limit for the whole run"
             asked = (self, *others) if has_own_nodes else others
             away_by_session = await asyncio.gather(*(session.away_problems() for session in asked))
             message = f"{reason}: stopped while {self.waiting or self.activity}."
+            hint = "use --timeout to set a longer limit for the whole run"
             problems = [not_ready("out-of-time", message, hint=hint)]
             for away in away_by_session:
                 problems += [problem._replace(exit=Exit.NOT_READY) for problem in away]

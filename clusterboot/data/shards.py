@@ -52,9 +52,7 @@ async def look_at_shards(session: Session, look: _LookFunction | None = None) ->
         look = look_at_nodes
     for _ in range(_MAX_LOOKS):
         views, away = await look(session)
-        problems = list(_unserved_problems(views, away))
-        if not problems:
-            problems = list(_dispute_refusals(views))
+        problems = list(_unserved_problems(views, away)) or list(_dispute_refusals(views))
         is_outage = any(problem.exit is Exit.NODE for problem in problems)
         if not problems or is_outage:
             break
@@ -141,13 +139,13 @@ def _unserved_problems(views: Views, away: Mapping[str, Problem]) -> Iterator[Pr
             message += "not in the topology."
             hint = f"add it under 'nodes'; if it is dead, {_STATUS_HINT}"
             yield with_status_hint(node_problem("shard-unavailable", message, line.address), hint)
-    unassigned = missing - union(line.slots for line in absent_owner_by_id.values())
-    if unassigned:
-        unserved = refusal("slots-missing", f"no node serves {unassigned.phrase}.", hint=f"run '{UP}' first")
+    ownerless = missing - union(line.slots for line in absent_owner_by_id.values())
+    if ownerless:
+        refused = refusal("slots-missing", f"no node serves {ownerless.phrase}.", hint=f"run '{UP}' first")
         if views.fresh:
-            yield unserved._replace(kind=Kind.NEVER_FORMED)
+            yield refused._replace(kind=Kind.NEVER_FORMED)
         else:
-            yield with_status_hint(unserved)
+            yield with_status_hint(refused)
         for node_id, problem in away.items():
             if node_id not in absent_owner_by_id:
                 yield problem.with_hint()  # drop the hint, as above
@@ -177,6 +175,7 @@ def _dispute_refusals(views: Views) -> Iterator[Problem]:
 
 async def refuse_moving_slots(fleet: Asker, views: Views) -> None:
     """Raise Refused if slots are being moved (by copying or atomically), or were left open."""
+    # Ask the nodes for their running jobs only if the views show no move.
     names = [view.name for view in views.primaries if view.me.has_open_slots or view.in_atomic_move]
     if not names:
         jobs = await running_jobs(fleet, views)

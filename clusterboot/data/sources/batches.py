@@ -92,6 +92,7 @@ class Origin(NamedTuple):
     @property
     def batch_bytes(self) -> int:
         """The max bytes per batch. It is limited because replies count toward the server's maxmemory."""
+        # The batches in flight share half of the free memory.
         share = free_memory(self.view) / (2 * _BATCHES_IN_FLIGHT)
         return int(max(_MIN_BYTES, min(_MAX_BYTES, share)))
 
@@ -140,7 +141,7 @@ class KeyReader:
         names: Sequence[str],
         before_big_value: Callable[[KeyReader], Awaitable[None]] | None = None,
     ) -> list[RawReply]:
-        """Send the named commands for each key in turn, and return all replies, including errors."""
+        """Send the commands in `names` for each key in turn, and return all replies, including errors."""
 
         async def on_big_reply(index: int, size: int) -> None:
             if size <= _BIG_VALUE_BYTES:
@@ -262,10 +263,12 @@ class BatchSize:
         self._batch_bytes = origin.batch_bytes
         self._max_keys = min(max_keys, origin.batch_bytes // origin.average_size)
         # Start as if a full set of batches had been read, with keys of the largest possible average size.
-        self._seen_bytes = _BATCHES_IN_FLIGHT * origin.batch_bytes
-        self._seen_keys = self._seen_bytes / max_average_size
+        full_set_bytes = _BATCHES_IN_FLIGHT * origin.batch_bytes
+        self._seen_bytes = full_set_bytes
+        self._seen_keys = full_set_bytes / max_average_size
+        # A batch has at least one key, so allow no more batches in flight than keys fit in the budget.
         room_for_big_keys = min(_BATCHES_IN_FLIGHT * _BIG_VALUE_BYTES, free_memory(origin.view) / 2)
-        budget = max(self._seen_bytes, room_for_big_keys)
+        budget = max(full_set_bytes, room_for_big_keys)
         fitting_keys = int(budget / max_average_size)
         self.in_flight = max(1, min(_BATCHES_IN_FLIGHT, fitting_keys))
 
@@ -320,8 +323,7 @@ class Scan:
                         cursor = cursor_by_database.get(database) or b"0"
                         command = encode_command(b"SCAN", cursor, b"COUNT", b"%d" % batch_size.keys, *match)
                         with self.origin.rewording_errors():
-                            cursor_and_keys = await self._list_keys(source, command)
-                            next_cursor, *keys = cursor_and_keys
+                            next_cursor, *keys = await self._list_keys(source, command)
                         cursor_by_database[database] = next_cursor
                     batch = Batch(scan=self, reader=reader, keys=keys, slots=slots_of(keys))
                     await self._handle_batch(batch, handle)
@@ -337,20 +339,20 @@ class Scan:
             await run_all(worker(database, batch_size) for _ in range(batch_size.in_flight))
 
     async def _list_keys(self, source: RawConnection, command: bytes) -> list[bytes]:
-        """Send SCAN, and return the next cursor and the keys."""
+        """Send SCAN, and return one flat list: the next cursor, followed by the keys."""
         replies = await source.ask("SCAN", command, count=1)
         return expect_strings(source, replies)
 
     async def _handle_batch(self, batch: Batch, handle: BatchHandler) -> None:
         wants_all_slots = len(self.slots) == SLOT_COUNT
         if wants_all_slots or self.slots.issuperset(batch.slots):
-            wanted = batch
+            in_slots = batch
         else:
-            wanted = batch.only([slot in self.slots for slot in batch.slots])
-        self.keys += len(wanted.keys)
-        self.skipped += len(batch.keys) - len(wanted.keys)
-        if wanted.keys:
-            await handle(wanted)
+            in_slots = batch.only([slot in self.slots for slot in batch.slots])
+        self.keys += len(in_slots.keys)
+        self.skipped += len(batch.keys) - len(in_slots.keys)
+        if in_slots.keys:
+            await handle(in_slots)
 
     def _note_progress(self, session: Session) -> None:
         session.deadline.note_progress()

@@ -56,9 +56,10 @@ class ClusterSource:
         with session.rewording_errors():
             if still_open:
                 seconds = min(_MOVE_SECONDS, session.deadline.remaining() / 2)
-                await poll_while(recheck_open_slots, seconds)  # this updates `still_open` and `views`
-            if still_open:
-                raise_problems([_open_slots_refusal(still_open, views)])
+                # Each poll updates `still_open` and `views`.
+                is_stuck = bool(await poll_while(recheck_open_slots, seconds))
+                if is_stuck:
+                    raise_problems([_open_slots_refusal(still_open, views)])
             origins = []
             for owner in slot_owners(views):
                 latest = await session.with_info(owner)
@@ -68,7 +69,7 @@ class ClusterSource:
 
     async def for_each_batch(self, handle: BatchHandler, max_keys: int) -> KeyTotals:
         """Call `handle` for each batch of keys, one primary at a time, until all slots have been read."""
-        read_keys = ScanPass()
+        scan_pass = ScanPass()
         unread = ALL_SLOTS
         key_count = 0
         self.skipped = 0
@@ -79,7 +80,7 @@ class ClusterSource:
             for view in slot_owners(views):
                 slots = view.me.slots & stable & unread  # `unread` shrinks with each scan
                 if slots:
-                    scan = await self._scan(view, slots, read_keys, handle, max_keys)
+                    scan = await self._scan(view, slots, scan_pass, handle, max_keys)
                     unread = unread - Slots.from_numbers(scan.slots)
                     key_count += scan.keys
                     self.skipped += scan.skipped
@@ -89,7 +90,7 @@ class ClusterSource:
         return KeyTotals(keys=key_count)
 
     async def _wait_for(self, slots: Slots) -> None:
-        """If any slots cannot be read yet, report them and pause briefly."""
+        """Report that `slots` cannot be read yet, and pause briefly. With no slots, clear that report."""
         run = self._session.run
         waiting = f"waiting for {slots.phrase} of {self.name} to stop moving" if slots else ""
         if waiting != run.waiting:
@@ -98,11 +99,11 @@ class ClusterSource:
         await asyncio.sleep(_POLL_SECONDS if slots else 0)
 
     async def _scan(
-        self, view: View, slots: Slots, read_keys: ScanPass, handle: BatchHandler, max_keys: int
+        self, view: View, slots: Slots, scan_pass: ScanPass, handle: BatchHandler, max_keys: int
     ) -> NodeScan:
         """Read slots from a primary. The returned scan's `slots` are the slots that were read completely."""
         session = self._session
-        scan = NodeScan(session.origin(view, slots), read_keys)  # the result if the node fails at once
+        scan = NodeScan(session.origin(view, slots), scan_pass)  # the result if the node fails at once
         try:
             with session.rewording_errors():
                 # Read INFO before the slots. INFO lists the databases that have keys. That list is valid only
@@ -111,7 +112,7 @@ class ClusterSource:
                 [nodes] = await session.fleet.ask(view.name, CLUSTER_NODES)
                 view = with_peers(session.fleet, view, cluster="", nodes=nodes)
             origin = session.origin(view, slots & stable_slots(view))
-            scan = NodeScan(origin, read_keys)
+            scan = NodeScan(origin, scan_pass)
             await session.read(scan, handle, max_keys)
         except NodeFailed as failed:
             # A source's problem has been reworded, which sets its `source`. A target's problem has none.
@@ -153,25 +154,26 @@ class ClusterSource:
         # from replicas.
         unreached_replicas = self._unreached_ids - owner_ids
         skipped_ids = views.name_by_id.keys() | unreached_replicas
-        first = next(node for node in session.topology.all_nodes if node.name in views)
-        # `reach_members` takes the first view as its seed, so that view must belong to `first.host`.
-        known = [views[first.name], *views.values()]
-        reached, failures = await reach_members(session.fleet, first.host, known, skipped_ids)
+        seed = next(node for node in session.topology.all_nodes if node.name in views)
+        # `reach_members` takes the first view as its seed, so that view must belong to `seed.host`.
+        known = [views[seed.name], *views.values()]
+        reached, failures = await reach_members(session.fleet, seed.host, known, skipped_ids)
         self._unreached_ids |= failures.keys()
-        tried = reached.keys() | failures.keys()
-        unlisted = tried - away.keys()
-        if unlisted:
+        tried_ids = reached.keys() | failures.keys()
+        unlisted_ids = tried_ids - away.keys()  # the members in `away` are in the topology
+        if unlisted_ids:
             self._session.lists_all_members = False
         views = views.with_views({view.name: view for _, view in reached.values()})
         # A member that was just reached at its announced address may also be in the topology, under an
         # address that does not work. Drop such entries from the topology.
-        dropped = set()
+        dropped_names = set()
         if reached and views.served_slots == ALL_SLOTS:
-            for node_id in away.keys() - views.outside_lines.keys():
+            still_unreached_ids = views.outside_lines.keys()
+            for node_id in away.keys() - still_unreached_ids:
                 if away[node_id].cause in Cause.MAY_CLEAR:
-                    dropped.add(away[node_id].node)
+                    dropped_names.add(away[node_id].node)
                     del away[node_id]
-        nodes = [node for node in session.topology.nodes if node.name not in dropped]
+        nodes = [node for node in session.topology.nodes if node.name not in dropped_names]
         for address, view in reached.values():
             nodes.append(Node(name=view.name, host=address.host, port=address.port))
         session.topology = session.topology._replace(nodes=tuple(nodes))

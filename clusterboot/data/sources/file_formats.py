@@ -25,7 +25,7 @@ _PACKED = {
     GZIP_MAGIC: ("compressed with gzip twice", "gzip -dc {} > unpacked/dump.rdb.gz"),
 }
 _TAR_SUFFIXES = {".tar", ".txz", ".tzst", ".tbz", ".tbz2"}
-_COMMANDS = re.compile(
+_AOF_FIRST_COMMAND = re.compile(
     rb"(#TS:\d+\r\n)?"  # an optional timestamp, such as #TS:1700000000
     rb"\*\d+\r\n"  # the number of words in the first command, such as *2
     rb"\$\d+\r\n"  # the length of its first word, such as $6
@@ -50,7 +50,7 @@ def other_format_problem(path: Path, head: bytes, *, gzipped: bool) -> Problem |
     """Return the problem for a file in a known format other than RDB. `head` is the file's start."""
     if _AOF_PART.fullmatch(path.name) and aof_name(path.parent):
         return with_aof_hint(_unreadable(path, "part of an AOF"), path.parent)
-    if _COMMANDS.match(head):
+    if _AOF_FIRST_COMMAND.match(head):
         return with_aof_hint(_unreadable(path, "an AOF"), path, gzipped=gzipped)
     for signature, (kind, command) in _PACKED.items():
         if re.match(signature, head, re.DOTALL):
@@ -105,14 +105,14 @@ def aof_base_refusal(path: Path, head: bytes) -> Problem | None:
 
 def aof_warnings(path: Path, head: bytes) -> Iterator[Problem]:
     """Yield a warning if an AOF may have later writes than an RDB file."""
-    field = _SAVED_AT.search(head)
-    # If the header has no time, any AOF counts as newer.
-    saved_at = int.from_bytes(field[1], "little") if field else 0
     if _is_aof_base(path, head) and not aof_name(path.parent):
         message = f"{path} is the base of an AOF, so it lacks any writes since the last rewrite."
         yield warning("aof-is-newer", message, hint="if you have the AOF's directory, name it as the source")
     if path.name != "dump.rdb":
         return
+    field = _SAVED_AT.search(head)
+    # If the header has no time, any AOF counts as newer.
+    saved_at = int.from_bytes(field[1], "little") if field else 0
     pattern_by_aof = {_DEFAULT_AOF_DIRECTORY: f"{_DEFAULT_AOF_DIRECTORY}/*", _DEFAULT_AOF: _DEFAULT_AOF}
     for name, pattern in pattern_by_aof.items():
         written_at = _last_write_time(path.parent, pattern)
@@ -139,7 +139,7 @@ def with_aof_hint(problem: Problem, aof: Path, *, gzipped: bool = False) -> Prob
     `aof` is either a single file or a directory.
     """
     # The commands start a server on a copy of the AOF, because a server may truncate or rewrite its AOF.
-    name = aof_name(aof)
+    name = aof_name(aof)  # None for a single file, and for a directory without a *.incr.aof file
     if name:
         path_prefix = quote(str(aof / name))
         # Without its manifest, a server would ignore the other files and start empty.

@@ -199,33 +199,33 @@ class LiveSession(Session):
         If the server has also been flushed, raise NodeFailed instead of warning.
         """
         name = after.name
-        before = self._first_view_by_name[name]
-        is_cluster_node = bool(before.peers)
+        first = self._first_view_by_name[name]
+        is_cluster_node = bool(first.peers)
         if is_cluster_node:
-            has_read_all_slots = scan.slots == set(before.me.slots)
-            if not has_read_all_slots or _counts_other_slots(before):
+            has_read_all_slots = scan.slots == set(first.me.slots)
+            if not has_read_all_slots or _counts_other_slots(first):
                 return  # the two counts are for different slots
         flushes = await count_flushes(self.fleet, [after])
         flushed = flushes[name] > self._flush_count_by_name[name]
-        had = sum(self.selection.databases(before).values())
-        listed = scan.keys + scan.skipped
+        old_count = sum(self.selection.databases(first).values())
+        new_count = scan.keys + scan.skipped
         if self.selection.pattern is not None:
             # INFO counts all keys, but the scan lists only the keys that match. So compare either two counts
             # from INFO, or this scan with the first scan.
             if flushed:
-                listed = sum(self.selection.databases(after).values())
+                new_count = sum(self.selection.databases(after).values())
             else:
-                had = self._match_count_by_name.setdefault(name, listed)
-        explained = increase(before, after, *EXPIRY_COUNTERS, "evicted_keys")
+                old_count = self._match_count_by_name.setdefault(name, new_count)
+        explained = increase(first, after, *EXPIRY_COUNTERS, "evicted_keys")
         # A replica's counters do not include expired keys, because its primary deletes those keys. So assume
         # that every key with a TTL may have expired.
-        if before.info.get("role") == "slave" and not flushed:
-            explained += expiring_keys(before)
-        missing = had - listed
-        if is_wide_gap(missing - explained, total=had):
+        if first.info.get("role") == "slave" and not flushed:
+            explained += expiring_keys(first)
+        missing = old_count - new_count
+        if is_wide_gap(missing - explained, total=old_count):
             if flushed:
                 raise_problems([flush_problem([name])])
-            message = f"{name} had {had:,} keys when the copy began, but only {listed:,} were found."
+            message = f"{name} had {old_count:,} keys when the copy began, but only {new_count:,} were found."
             hint = "check whether clients deleted the others on purpose"
             self.warn([warning("keys-missing", message, name, hint=hint)])
 
@@ -250,9 +250,9 @@ class WatchedSession(LiveSession):
     """
 
     def _with_source_hint(self, problem: Problem) -> Problem:
-        sides = [side for side in self.run.sources if isinstance(side, LiveSession)]
-        by_address = [side for side in sides if not side._has_file]
-        shares_login = bool(self._login) and len(by_address) > 1
+        sessions = [session for session in self.run.sources if isinstance(session, LiveSession)]
+        named_by_address = [session for session in sessions if not session._has_file]
+        shares_login = bool(self._login) and len(named_by_address) > 1
         if shares_login and problem.cause is Cause.WRONG_LOGIN:
             return problem.with_hint(
                 "the login applies to both addresses; if theirs differ, name a topology file for one"

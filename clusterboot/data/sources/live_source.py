@@ -26,7 +26,8 @@ _REPLICA_ADDRESS = r"ip=([^,]+),port=([1-9]\d{0,4}),"
 async def live_source(session: LiveSession) -> ServerSource | ClusterSource:
     """Return the source for a session: a cluster or a standalone server."""
     first, *others = session.topology.nodes
-    if not others:
+    may_be_standalone = not others
+    if may_be_standalone:
         with session.rewording_errors():
             view = await session.with_info(View(name=first.name, ip="", peers=()))
         if view.info.get("cluster_enabled") != "1":
@@ -128,9 +129,9 @@ def as_cluster_node(view: View, *, as_owner: bool = False) -> View:
     return replace(view, peers=(line,))
 
 
-def _replicates(view: View, server: View) -> bool:
-    """Return whether a node is a replica with the same replication history as `server`."""
-    return view.me.is_replica and view.info.get("master_replid", "") == server.info.get("master_replid", "")
+def _replicates(view: View, upstream: View) -> bool:
+    """Return whether a node is a replica with the same replication history as `upstream`."""
+    return view.me.is_replica and view.info.get("master_replid", "") == upstream.info.get("master_replid", "")
 
 
 def _replica_addresses(info: Mapping[str, str], host: str) -> Iterator[Endpoint]:

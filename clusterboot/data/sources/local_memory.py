@@ -85,8 +85,8 @@ def _free_in_cgroups() -> Iterator[int]:
                     statistics = _read(directory / "memory.stat")
                     cached = sum(int(size) for size in _CACHED_FILES.findall(statistics))
                     usage = to_int(_read(directory / usage_file))
-                    occupied = usage - cached
-                    yield max(0, int(limit) - occupied)
+                    usage_without_cache = usage - cached
+                    yield max(0, int(limit) - usage_without_cache)
 
 
 def _read(path: Path) -> str:

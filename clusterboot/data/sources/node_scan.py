@@ -68,9 +68,9 @@ class NodeScan(Scan):
     If a slot moves, the scan removes it from `slots`. The scan skips the keys that an earlier scan has read.
     """
 
-    def __init__(self, origin: Origin, read_keys: ScanPass) -> None:
+    def __init__(self, origin: Origin, scan_pass: ScanPass) -> None:
         super().__init__(origin)
-        self._read_keys = read_keys
+        self._scan_pass = scan_pass
         self._last_epoch_and_slots = b""  # empty until the first reply
         self._finished_batches = 0  # this shows progress with --match, when most batches have no keys
         self._redirected: set[tuple[int, int]] = set()  # (database, hash) of each redirected key
@@ -79,7 +79,7 @@ class NodeScan(Scan):
     async def _list_keys(self, source: RawConnection, command: bytes) -> list[bytes]:
         # Send SCAN and CLUSTER NODES in one packet, so that a slot cannot leave and come back between them.
         replies = await source.ask("SCAN", command + _CLUSTER_NODES, count=2)
-        *listed, nodes = expect_strings(source, replies)
+        *cursor_and_keys, nodes = expect_strings(source, replies)
         line = _own_line(nodes)
         fields = line.split(b" ", maxsplit=_FIELDS_BEFORE_EPOCH)
         epoch_and_slots = fields[-1]  # without the ping times, which keep changing
@@ -90,7 +90,7 @@ class NodeScan(Scan):
             view = with_peers(origin.fleet, origin.view, cluster="", nodes=line.decode(errors="replace"))
             moving_or_gone = origin.slots - stable_slots(view)
             self.slots.difference_update(moving_or_gone)
-        return listed
+        return cursor_and_keys
 
     async def _handle_batch(self, batch: Batch, handle: BatchHandler) -> None:
         async def handle_and_record(wanted: Batch) -> None:
@@ -101,7 +101,7 @@ class NodeScan(Scan):
             done.slots.extend(wanted.slots)
             done.hashes.extend(map(hash, wanted.keys))
 
-        read_hashes = self._read_keys.hashes
+        read_hashes = self._scan_pass.hashes
         if read_hashes:  # slots have moved, so leave out the keys that an earlier scan has read
             database = batch.database
             pairs = zip(batch.keys, batch.slots, strict=True)
@@ -135,7 +135,7 @@ class NodeScan(Scan):
     def _note_progress(self, session: Session) -> None:
         # This scan counts as progress only once it gets further than the earlier scans of the same slots.
         # Otherwise the run would never time out if slots kept moving back and forth.
-        scan_identity = (self._read_keys, self.origin.view.name, self.origin.slots)
+        scan_identity = (self._scan_pass, self.origin.view.name, self.origin.slots)
         self._finished_batches += 1
         listed_count = self.keys + self.skipped
         session.deadline.note_progress(listed_count, self._finished_batches, key=scan_identity)
@@ -161,4 +161,4 @@ class NodeScan(Scan):
         for database, done in self._done_by_database.items():
             for slot, key_hash in zip(done.slots, done.hashes, strict=True):
                 if slot in dropped and (database, key_hash) not in self._redirected:
-                    self._read_keys.hashes[database, slot].add(key_hash)
+                    self._scan_pass.hashes[database, slot].add(key_hash)

@@ -205,8 +205,9 @@ def _rdb_file(path: Path, shard: Shard | None) -> RdbFile:
         tail = os.pread(stream.fileno(), _TAIL_BYTES, tail_start)
     version = manifest.rdb_format(head)
     packed = isinstance(stream, gzip.GzipFile)
+    # A file without an RDB header is always refused, for the first of these reasons that applies: it has
+    # another known format, its size differs from the manifest's, or it just lacks the header.
     if version is None:
-        # This raises only for a format that is recognized. Other files without a header are refused below.
         raise_problems([file_formats.other_format_problem(path, head, gzipped=packed)])
     if shard and not packed and status.st_size != shard.bytes:  # the manifest has the unpacked size
         reason = f"it is {status.st_size:,} bytes, but the manifest says {shard.bytes:,}"
@@ -239,13 +240,8 @@ def _check_ending(file: RdbFile, tail: bytes) -> None:
     # Refuse an AOF, because a server would load only its RDB part and miss the commands that follow.
     has_aof_preamble = file_formats.AOF_PREAMBLE in file.head
     ends_like_a_command = tail.endswith(b"\r\n")
-    # The file counts as an AOF if two of these hold: it has the preamble, it ends like a command, and it
-    # lacks an RDB ending.
-    if has_aof_preamble:
-        is_aof = ends_like_a_command or not complete
-    else:
-        is_aof = ends_like_a_command and not complete
-    if is_aof:
+    signs_of_aof = [has_aof_preamble, ends_like_a_command, not complete]
+    if signs_of_aof.count(True) >= 2:
         problem = refusal("backup-damaged", f"cannot read {file.path}: it is an AOF.")
         raise Refused(file_formats.with_aof_hint(problem, file.path, gzipped=file.gzipped))
     if not complete:

@@ -100,21 +100,21 @@ def max_key_bytes(samples: Iterable[tuple[int, int]]) -> int:
     before the first sample with more than N keys. That key cannot be larger than the growth in size between
     those two samples. Fewer samples only make the bound larger.
     """
-    growth = 0
+    max_growth = 0
     base_size = 0  # the lowest size since just before the server began to build the current key
     last_keys = 0
     last_size = 0
     for keys, size in samples:
-        growth = max(growth, size - base_size)
+        max_growth = max(max_growth, size - base_size)
         base_size = min(base_size, size)
         if keys > last_keys:  # the next key may have begun right after the previous sample
-            growth = max(growth, size - last_size)
+            max_growth = max(max_growth, size - last_size)
             base_size = min(last_size, size)
         last_keys = keys
         last_size = size
     # Double the result as a margin. A sample may include a buffer or an expired key. When the server frees
     # that memory, the drop hides the same amount of growth.
-    return 2 * growth
+    return 2 * max_growth
 
 
 def _no_credential(node: Node) -> tuple[None, None]:
@@ -148,16 +148,17 @@ class RdbServer:
         topology = Topology(nodes=(node,))
         fleet = Fleet(topology, credential=_no_credential, on_exchange=on_exchange)
         self._fleet = fleet
-        fields: dict[str, str] = {}
         samples = []
-        while fields.get("loading") != "0":
+        has_loaded = False
+        while not has_loaded:
             await asyncio.sleep(_POLL_SECONDS)
             is_running = await self._is_running()
             if not is_running:
                 raise self.exit_error()
             with suppress(NodeFailed):  # it is not listening yet, or is busy with a big key
                 [reply] = await fleet.ask(self.name, ("INFO",))
-                fields = parse_fields(reply)
+                fields = parse_fields(reply)  # all of INFO, whereas `info` keeps only some fields
+                has_loaded = fields.get("loading") == "0"
                 info, databases = parse_info(reply)
                 self.used_memory = to_int(fields.get("used_memory", ""))
                 # Subtract the overhead, because it includes the hash table of all keys. That table is
@@ -167,6 +168,7 @@ class RdbServer:
                 samples.append((keys_so_far, data_bytes))
                 loaded_bytes = to_int(fields.get("loading_loaded_bytes", ""))
                 progress(loaded_bytes)
+        # `info` and `databases` come from the last reply, which shows the server after the load.
         view = View(name=self.name, ip="", peers=(), info=info, databases=databases)
         log = self._read_log()
         (self._directory / _RDB).unlink(missing_ok=True)
@@ -235,22 +237,24 @@ class RdbServer:
         status = self._guardian.server_exits[self._number]
         log = self._read_log()
         path = self._file.path
-        reason = last_lines(log) or f"it exited with status {status}"
-        hint = "choose another server with --server"
         if VERSION_CHECK in self._settings and _LOG_FOREIGN_TYPE.search(log):
             message = f"{path} has data that Valkey cannot read, such as hashes with field TTLs."
             hint = "to see which keys, set --server to the Redis version that wrote the file"
             return Refused(refusal("versions-cannot-load", message, hint=hint))
-        damage_lines = [line for line in log.splitlines() if _LOG_DAMAGE.search(line)]
         if missing_module := _LOG_NO_MODULE.search(log):
             reason = last_lines(missing_module.group())
             hint = "set --server to a script that starts the server with that module"
-        elif damage_lines and self.loaded is None:
+            return self._load_error(reason, hint)
+        damage_lines = [line for line in log.splitlines() if _LOG_DAMAGE.search(line)]
+        if damage_lines and self.loaded is None:
             reason = f'{self._binary.title} reports "{last_lines(damage_lines[0])}"'
             return Refused(damage_refusal(path, reason))
-        elif status < 0:
+        if status < 0:
             reason = f"it was killed by signal {-status}"
             hint = "this machine may be out of memory; free some, or run the command on another machine"
+            return self._load_error(reason, hint)
+        reason = last_lines(log) or f"it exited with status {status}"
+        hint = "choose another server with --server"
         return self._load_error(reason, hint)
 
     def _load_error(self, reason: str, hint: str) -> UsageError:
@@ -287,8 +291,7 @@ class RdbServers:
         budget = _MEMORY_SHARE * spare - len(files) * _PROCESS_BYTES
         # A file that does not say how much memory it needs may need any amount.
         expected_bytes = sum(memory_when_saved(file) or inf for file in files)
-        file_count_fits = 2 <= len(files) <= _MAX_SERVERS
-        if expected_bytes > budget or not file_count_fits:
+        if expected_bytes > budget or len(files) < 2 or len(files) > _MAX_SERVERS:
             return
         distinct_files = dict.fromkeys(files)  # a file may have been named twice
         waiting = iter(distinct_files)  # shared, so that each file goes to one worker
