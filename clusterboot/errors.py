@@ -44,6 +44,7 @@ class Kind(Enum):
     """Marks the problems that a run or the output treats specially, in addition to showing them."""
 
     OTHER = auto()
+    # A failover has changed the roles. `roll` drops this warning, because it causes failovers itself.
     FAILOVER = auto()
     # Only `up --rebalance` fixes this problem.
     NEEDS_REBALANCE = auto()
@@ -80,14 +81,19 @@ class Kind(Enum):
     # Separate nodes have keys in the same slots. The advice already says what a merge may bring back,
     # so no further caution is added.
     OVERLAPPING_KEYS = auto()
+    # A node rejected CLUSTER SETSLOT, for a reason other than being a replica.
     SETSLOT_REFUSED = auto()
+    # A node rejected CLUSTER SETSLOT because it is a replica.
     SETSLOT_AT_REPLICA = auto()
     # `migrate` cannot be safe, but `restore` would work if the writers were stopped.
     NEEDS_RESTORE = auto()
     # The source of `migrate` refuses writes.
     FENCED = auto()
+    # A node may still have settings that the run changed temporarily.
     NOT_REVERTED = auto()
+    # A server that `roll` should restart is still the same process.
     NOT_RESTARTED = auto()
+    # A local server cannot start, because its port is in use.
     PORT_TAKEN = auto()
 
 
@@ -332,6 +338,7 @@ class ClusterbootError(Exception):
     `partial_result`.
     """
 
+    # The usual status for this class. The actual status is `exit`, which depends on the problems.
     exit_status: ClassVar[Exit] = Exit.DEFECT
 
     @classmethod

@@ -29,10 +29,11 @@ class KeptValues:
     def old_file_warnings(self) -> tuple[Problem, ...]:
         """Return a warning if earlier runs left files. A run may have crashed before it reported its file."""
         with suppress(OSError, Refused):
-            path = private_directory("kept", create=False)
-            files = list(path.iterdir())
+            directory = private_directory("kept", create=False)
+            files = list(directory.iterdir())
             if files:
-                message = f"{path} has {count_of(len(files), 'file')} with values that earlier runs removed."
+                file_count = count_of(len(files), "file")
+                message = f"{directory} has {file_count} with values that earlier runs removed."
                 hint = "check whether your application needs any of these values, then delete the files"
                 return (warning("values-kept", message, hint=hint),)
         return ()

@@ -34,6 +34,7 @@ from clusterboot.errors import ClusterbootError, Problem, Refused, UsageError
 from clusterboot.topology import Topology
 
 RecordData = dict[str, Any]
+# The names at the top of the state directory that belong to clusterboot.
 _KNOWN_ENTRIES = {"added", "borrowed", "defect.txt", "kept", "servers", "spawned"}
 
 _SCHEMA = 1
@@ -44,7 +45,7 @@ _MAX_READABLE_LENGTH = 60
 _GROUP_OR_OTHERS = stat.S_IRWXG | stat.S_IRWXO  # any permission for other users
 _BORROWED = "borrowed"
 # Seconds to wait for the lock on a record in borrowed/. An earlier clusterboot version may hold that lock.
-_LOCK_SECONDS = 2.0
+_BORROWED_LOCK_SECONDS = 2.0
 
 
 def state_directory() -> Path:
@@ -200,13 +201,13 @@ def lock_record(key: str, kind: str = "spawned", *, wait: float) -> Iterator[Rec
     file = record_path(key, kind).with_suffix(".lock")
     with explain_os_errors():
         private_directory(kind, create=True)
-        lock = _try_lock(file)
-        while lock is None:
+        descriptor = _try_lock(file)
+        while descriptor is None:
             if time.monotonic() >= give_up_at:
                 message = f"{key} is in use by another clusterboot process ({_lock_owner(file)})."
                 raise Refused.of("state-busy", message, hint="wait for that process to finish, then retry")
             time.sleep(_RETRY_LOCK_SECONDS)
-            lock = _try_lock(file)
+            descriptor = _try_lock(file)
     try:
         yield Record(key=key, kind=kind)
     finally:
@@ -214,7 +215,7 @@ def lock_record(key: str, kind: str = "spawned", *, wait: float) -> Iterator[Rec
         # process will then see that the file is stale (see `_try_lock`).
         with suppress(OSError):
             file.unlink()
-        os.close(lock)
+        os.close(descriptor)
 
 
 def read(key: str, kind: str = "spawned") -> RecordData | None:
@@ -277,25 +278,25 @@ def _read_file(file: Path) -> tuple[str, RecordData]:
 
 
 def _try_lock(file: Path) -> int | None:
-    """Try to take the lock. Return the open lock file, or None if another process holds it."""
-    lock = os.open(file, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
+    """Try to take the lock. Return the lock file's descriptor, or None if another process holds it."""
+    descriptor = os.open(file, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
     keep_open = False
     try:
-        fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
         # If the previous holder removed the file after we opened it, we have locked a stale file.
-        if not os.path.samestat(file.lstat(), os.fstat(lock)):
+        if not os.path.samestat(file.lstat(), os.fstat(descriptor)):
             return None
         # Replace the content with this process's ID, for `_lock_owner`.
-        os.ftruncate(lock, 0)
+        os.ftruncate(descriptor, 0)
         process_id = str(os.getpid()).encode()
-        os.pwrite(lock, process_id, 0)
+        os.pwrite(descriptor, process_id, 0)
         keep_open = True
     except (BlockingIOError, FileNotFoundError):  # the lock is taken, or its file was just removed
         return None
     finally:
         if not keep_open:
-            os.close(lock)
-    return lock
+            os.close(descriptor)
+    return descriptor
 
 
 def _lock_owner(file: Path) -> str:
@@ -331,7 +332,7 @@ def forget_lowered_settings(topology: Topology, names: Iterable[str]) -> None:
         for key, record in records.items():
             if addresses.isdisjoint(record):
                 continue
-            with lock_record(key, kind=_BORROWED, wait=_LOCK_SECONDS) as locked:
+            with lock_record(key, kind=_BORROWED, wait=_BORROWED_LOCK_SECONDS) as locked:
                 current = read(key, kind=_BORROWED) or {}  # it may have changed before the lock was taken
                 others = {address: values for address, values in current.items() if address not in addresses}
                 if others:

@@ -44,7 +44,7 @@ def read(path: str | os.PathLike[str], seconds: float | None = None) -> Topology
     """
     from clusterboot.topology.loader import load
 
-    file = display_name(path)
+    file = display_name(path)  # the path itself, except for stdin
     source = f"the topology file {file}"
     if os.fspath(path) == STDIN:
         data = _read_in_time(seconds, source, _read_stdin)
@@ -248,14 +248,14 @@ def _resolve_password(auth: Auth, typed: str | None, time_left: Callable[[], flo
     if auth.password_env is not None:
         name = auth.password_env
         data = os.environb.get(os.fsencode(name), b"")
-        has_lowercase = name != name.upper()
-        if not data and has_lowercase:
-            # Leave the name out of the message, so that it stays out of logs. The name is probably the
-            # password itself, as happens with '--password-env $REDIS_PASSWORD'.
-            hint = "set the variable; if you passed the password itself, pass a variable name instead"
-            raise _password_error("the password environment variable *** is not set", hint)
         source = f"the password environment variable {name}"
         if not data:
+            has_lowercase = name != name.upper()
+            if has_lowercase:
+                # Leave the name out of the message, so that it stays out of logs. The name is probably the
+                # password itself, as happens with '--password-env $REDIS_PASSWORD'.
+                hint = "set the variable; if you passed the password itself, pass a variable name instead"
+                raise _password_error("the password environment variable *** is not set", hint)
             hint = f"run 'export {name}=…', or set another password source in the topology"
             raise _password_error(f"{source} is not set", hint)
     elif auth.password_file is not None:

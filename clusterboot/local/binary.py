@@ -129,6 +129,7 @@ def _server_on_path() -> str | None:
 
 
 def _not_found_error(command: str) -> UsageError:
+    # Unless the command is clearly a path, it may be a command line that contains a password.
     is_clearly_path = command.startswith(("/", ".", "~"))
     shown = command if is_clearly_path else mask_password(command)
     if os.sep not in command:

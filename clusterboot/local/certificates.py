@@ -164,9 +164,9 @@ def prepare_certificates(tls: Tls, hosts: Collection[str], directory: Path) -> t
     Creates the files if none of them exists, and returns the new files. Raises UsageError.
     """
     files = spawned_files(tls, directory)
-    names = [tls.server_name] if tls.server_name else hosts
+    certified_hosts = [tls.server_name] if tls.server_name else hosts
     if not any(os.path.lexists(path) for path in files):
-        create_certificates(files, names, directory)
+        create_certificates(files, certified_hosts, directory)
         if tls.ca is None:  # the files are in the servers' directory, not at paths that the user chose
             return ()
         return tuple(dict.fromkeys(files))  # without duplicates, because one file may hold several parts
@@ -174,7 +174,7 @@ def prepare_certificates(tls: Tls, hosts: Collection[str], directory: Path) -> t
         message = f"the servers need a certificate from the CA in {files.ca}, but the topology has none."
         hint = "set tls.cert and tls.key; or name a tls.ca that does not exist yet, and --spawn creates it"
         raise UsageError.of("spawn-unsupported", message, hint=hint)
-    for host in names:
+    for host in certified_hosts:
         verified_host = host if tls.verify else None
         if reason := _handshake_error(files, verified_host):
             message = f"{files.cert} cannot be the certificate of the server at {host}: {reason}."

@@ -15,7 +15,7 @@ from clusterboot.data.sources.rdb_files import RdbFile
 from clusterboot.data.sources.rdb_server import LoadedFile, RdbServers
 from clusterboot.errors import Problem, warning
 
-# A range of slots without keys is reported only if it is at least this wide.
+# A range of slots without keys is reported only if it is wider than this.
 _MIN_GAP_SLOTS = 100
 # In addition, the chance that random keys leave the range empty must be at most this high.
 _GAP_CHANCE = 1e-15
@@ -127,4 +127,5 @@ def unlikely_gaps(empty: Slots, used_count: int) -> Slots:
     miss_chance_per_try = _GAP_CHANCE ** (1 / tries)
     gap_share = 1 - miss_chance_per_try
     min_width = max(_MIN_GAP_SLOTS, SLOT_COUNT * gap_share)
+    # A range includes both ends, so `high - low` is one less than its width.
     return Slots.of((low, high) for low, high in empty.ranges if high - low >= min_width)
