@@ -148,22 +148,30 @@ def descendants(pid: int, excluded: Collection[int] = ()) -> set[int]:
 
 def _pids_with_parents() -> Iterator[tuple[int, int]]:
     """Yield the PID and the parent PID of every process that is not a zombie."""
-    if not os.path.exists("/proc/self/stat"):  # noqa: PTH110 (pathlib would double the startup time)
-        with os.popen("ps -A -o pid= -o ppid= -o state=") as lines:  # noqa: S605, S607 (a fixed command)
-            for line in lines:
-                child, parent, state = line.split()
-                is_zombie = state[0] == "Z"
-                if not is_zombie:
-                    yield int(child), int(parent)
-        return
+    if os.path.exists("/proc/self/stat"):  # noqa: PTH110 (pathlib would double the startup time)
+        yield from _pids_from_proc()
+    else:
+        yield from _pids_from_ps()
+
+
+def _pids_from_ps() -> Iterator[tuple[int, int]]:
+    with os.popen("ps -A -o pid= -o ppid= -o state=") as lines:  # noqa: S605, S607 (a fixed command)
+        for line in lines:
+            child, parent, state = line.split()
+            is_zombie = state[0] == "Z"
+            if not is_zombie:
+                yield int(child), int(parent)
+
+
+def _pids_from_proc() -> Iterator[tuple[int, int]]:
     for name in os.listdir("/proc"):  # noqa: PTH208
         if name.isdigit():
             with suppress(OSError), open(f"/proc/{name}/stat", "rb") as file:  # noqa: PTH123
                 # The command name is in parentheses and may contain any character.
                 _, _, after_name = file.read().rpartition(b")")
-                proc_state, ppid, *_ = after_name.split()
-                if proc_state not in (b"Z", b"X"):  # zombie or dead
-                    yield int(name), int(ppid)
+                state, parent, *_ = after_name.split()
+                if state not in (b"Z", b"X"):  # zombie or dead
+                    yield int(name), int(parent)
 
 
 def try_on_process(syscall: Callable[[int, int], None], pid: int, argument: int) -> bool:

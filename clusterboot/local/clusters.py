@@ -82,9 +82,9 @@ def spawn(
     has_tls = topology.tls is not None
     silent_nodes = [node for node in local_nodes if not any_server_answers(node.host, node.port, tls=has_tls)]
     warnings = spawn_plan.difference_warnings(topology, local_nodes, recorded.nodes, passwords)
-    unchanged = SpawnResult(data_kept=recorded.data_kept, warnings=warnings)
+    nothing_started = SpawnResult(data_kept=recorded.data_kept, warnings=warnings)
     if not silent_nodes:
-        return unchanged
+        return nothing_started
     spawn_plan.check_spawnable(topology, file, silent_nodes, passwords)
     binary = find_server(topology.servers.command)
     with records.lock_record(key, wait=timeout) as record:
@@ -97,14 +97,14 @@ def spawn(
             server = spawn_plan.server_for(topology, node, root, password, optional=binary.optional_settings)
             servers.append(server)
         plan = _checked_plan(servers, recorded)
-        if not plan:
-            return unchanged
-        empty_servers = [server for server, mode in plan.items() if mode in ("new", "empty")]
+        if not plan:  # the silent servers have started to answer by now
+            return nothing_started
+        servers_without_keys = [server for server, mode in plan.items() if mode in ("new", "empty")]
+        restarted_empty = [server.name for server, mode in plan.items() if mode == "empty"]
         data_kept = recorded.data_kept or any(server.keeps_data for server in plan)
         try:
             certificates = _prepare_tls(topology, root)
-            restarted_empty = [server.name for server in empty_servers if plan[server] == "empty"]
-            check(empty_servers, restarted_empty)
+            check(servers_without_keys, restarted_empty)
             cluster = new_cluster._replace(nodes=recorded.nodes, data_kept=data_kept)
             _start(plan, binary, deadline, record, cluster)
         except BaseException:
@@ -216,8 +216,8 @@ def _start(
     for server, mode in plan.items():
         prepare_restart(server.directory)
         (server.directory / SAVED_OFFSET).unlink(missing_ok=True)
-        was_saved = mode == "saved"
-        spawn_plan.link_saved_keys(binary, server, killed=not was_saved)
+        # A new server counts as killed too, because it has not saved any keys either.
+        spawn_plan.link_saved_keys(binary, server, killed=mode != "saved")
     # Keep the old PIDs on record until the new processes exist. An old PID shows that its server was killed.
     # Without the PID, a later run could assume that the server had saved its keys.
     write_record(former_processes)

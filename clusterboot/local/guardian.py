@@ -68,6 +68,7 @@ def main(directory: str, server: str, control: int, inherited: Sequence[int]) ->
     """
     for ignored in _IGNORED_SIGNALS:
         signal.signal(ignored, signal.SIG_IGN)
+    # Keep copies of the standard streams for the user's command, and redirect our own to /dev/null.
     streams = [os.dup(fd) for fd in _STANDARD_FDS]
     null = os.open(os.devnull, os.O_RDWR)
     for fd in _STANDARD_FDS:
@@ -87,10 +88,11 @@ def main(directory: str, server: str, control: int, inherited: Sequence[int]) ->
     os.chdir("/")
     cleanup.remove_abandoned(os.path.dirname(directory))  # noqa: PTH120 (pathlib would double the startup time)
     _, status = os.waitpid(pid, 0)
-    if status != 0:
-        cleanup.ProcessTree(is_subreaper).terminate(GRACE_SECONDS)
-        cleanup.remove_directory(directory)
-    os._exit(0 if status == 0 else 1)
+    if status == 0:  # the guardian has cleaned up
+        os._exit(0)
+    cleanup.ProcessTree(is_subreaper).terminate(GRACE_SECONDS)
+    cleanup.remove_directory(directory)
+    os._exit(1)
 
 
 def read_state(directory: str) -> tuple[str, int]:
@@ -131,6 +133,7 @@ class Guardian:
         """Execute the lines from the socket until it closes, then stop everything and exit."""
         signal.signal(signal.SIGCHLD, self._reap)
         try:
+            # Depending on the verb, `number` is a port, a length or a signal (see the module's docstring).
             for verb, number in self._read_messages():
                 # Block SIGCHLD, so that `_reap` cannot collect a new child before its PID is recorded.
                 signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGCHLD])
@@ -158,8 +161,9 @@ class Guardian:
             cleanup.try_on_process(os.killpg, pid, signal.SIGKILL)
         for pid in self._server_pids.values():
             os.waitpid(pid, 0)
+        # A server that is a script may have left processes behind. If no child is left, `_reap_children`
+        # raises ChildProcessError, which skips the search for them.
         with suppress(ChildProcessError):
-            # A server that is a script may have left processes behind.
             for _ in _reap_children():
                 pass  # their exit statuses do not matter
             cleanup.ProcessTree(self._is_subreaper).terminate(grace=0.0)
@@ -220,6 +224,7 @@ class Guardian:
             self._send(line)
 
     def _open_directory(self) -> None:
+        """Lock the cluster's directory, and create the FIFO in it. This runs before the first server."""
         # Keep other guardians from removing the directory. The lock is released when this process exits.
         cleanup.lock_directory(self._directory)
         self._is_directory_open = True
@@ -307,10 +312,10 @@ class Guardian:
             return
         self._command_pid = pid
         self._command_leads_group = leads_group
-        own_group = pid if leads_group else cleanup.NO_GROUP
+        command_group = pid if leads_group else cleanup.NO_GROUP
         # Pass the `values` method without calling it, because the servers' PIDs change when they restart.
         self._command_tree = cleanup.ProcessTree(
-            self._is_subreaper, excluded=self._server_pids.values, group=own_group
+            self._is_subreaper, excluded=self._server_pids.values, group=command_group
         )
         self._send(f"began {pid} {group}")
         os.chdir("/")

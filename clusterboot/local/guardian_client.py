@@ -119,11 +119,11 @@ class GuardianClient:
 
     def poll(self) -> None:
         """Handle the lines that the guardian has sent. Raises ClusterbootError if it was killed."""
-        with suppress(BlockingIOError):
-            # While the guardian is running, this call raises BlockingIOError after the last line. So if the
-            # call returns, the guardian is gone.
+        try:
             self._receive_until_closed(socket.MSG_DONTWAIT)
-            raise _guardian_killed_error()
+        except BlockingIOError:
+            return  # there are no more lines for now, and the guardian's end is still open
+        raise _guardian_killed_error()
 
     def _handle(self, verb: str, first: int, second: int) -> None:
         """Handle one line. The docstring of `guardian` says what the two numbers mean for each verb."""
@@ -174,6 +174,7 @@ class GuardianClient:
             self._socket.close()
             if self._lock is not None:
                 os.close(self._lock)
+        # Clean up here if the guardian and its parent have both failed to do so.
         if status != 0 and self.directory.exists():
             self._kill_and_clean_up()
 
@@ -260,12 +261,14 @@ def find_command(name: str) -> str:
     # An empty name counts as not found, although it matches the directories on PATH themselves.
     if name and reason:
         raise _not_executable_error(name, reason)
-    hint = "check its name; the command after -- is run without a shell"
-    if " " in name:
-        hint = "the command after -- is run without a shell, so put 'sh -c' before a quoted command line"
+    looks_like_command_line = " " in name
     if os.path.isfile(name):  # noqa: PTH113
         hint = f"use ./{name} to run the file in the current directory"
-    shown = mask_password(name) if " " in name else name
+    elif looks_like_command_line:
+        hint = "the command after -- is run without a shell, so put 'sh -c' before a quoted command line"
+    else:
+        hint = "check its name; the command after -- is run without a shell"
+    shown = mask_password(name) if looks_like_command_line else name
     raise CommandNotFound.of("command-not-found", f"{shown}: command not found.", hint=hint)
 
 
@@ -301,8 +304,8 @@ def execute(
     guardian.start_command(path, command, env, group=group, ignore=ignore)
     poller.register(guardian, select.POLLIN)
     while guardian.exit_status is None:
-        poller.poll()
-        guardian.poll()
+        poller.poll()  # blocks until there is a signal or a line from the guardian
+        guardian.poll()  # handles any lines, and does not block
         if guardian.exec_errno is not None:
             reason = os.strerror(guardian.exec_errno).lower()
             raise _not_executable_error(command[0], reason)

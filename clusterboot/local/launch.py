@@ -70,12 +70,13 @@ def exited_problem(server: Server, status: int, offset: int = 0) -> Problem:
     how = f"exit status {status}" if status >= 0 else f"killed by signal {-status}"
     lines = last_lines(log)
     output = f": {lines}" if lines else " with no output"
-    hint = "fix servers.config (or 'run --set'), or choose another server"
     # Check for a full disk here, because the log does not name that cause. A server then logs only "can't
     # update cluster config file", or nothing at all.
     outer_directory = server.directory.parent.parent  # the one that holds the cluster's directory
     if shutil.disk_usage(outer_directory).free < _MIN_FREE_BYTES:
         hint = f"free up space, because the disk that holds {outer_directory} is full"
+    else:
+        hint = "fix servers.config (or 'run --set'), or choose another server"
     return server.problem("server-died", f"the server exited immediately ({how}){output}.", hint=hint)
 
 
@@ -165,10 +166,11 @@ def start(binary: Binary, servers: Sequence[Server], *, timeout: float, record: 
     check_supported(binary, servers)
     check_ports(servers)
     deadline = Deadline(timeout)
+    # List these before `Server.write_config` creates them, so that they can be removed after an error.
     new_directories = [server.directory for server in servers if not server.directory.exists()]
     started: dict[Endpoint, _StartedServer] = {}
 
-    def launch(batch: Sequence[Server]) -> None:
+    def start_batch(batch: Sequence[Server]) -> None:
         """Add the servers to `started`, record all processes so far, and only then let the new ones run."""
         for server in batch:
             server.write_config()
@@ -188,12 +190,12 @@ def start(binary: Binary, servers: Sequence[Server], *, timeout: float, record: 
         if status is None:
             return None if is_answering(server) else server
         if replacement := with_unprotected_bus(server, launched.log_offset):
-            launch([replacement])
+            start_batch([replacement])
             return replacement
         return exited_problem(server, status, launched.log_offset)
 
     try:
-        launch(servers)
+        start_batch(servers)
         wait_for_servers(servers, check, deadline)
     except BaseException:
         with process.defer_signals():
@@ -256,11 +258,12 @@ def wait_for_servers(
     server to wait for. That is either the same server or a replacement that `check` has started.
     """
     while True:
-        states = [check(server) for server in silent]
-        problems = [state for state in states if isinstance(state, Problem)]
+        outcomes = [check(server) for server in silent]
+        problems = [outcome for outcome in outcomes if isinstance(outcome, Problem)]
         if problems:
             raise error_from(dict.fromkeys(problems))  # without duplicates, in order
-        silent = [state for state in states if isinstance(state, Server)]
+        # The servers that have answered drop out here, because their outcome is None.
+        silent = [outcome for outcome in outcomes if isinstance(outcome, Server)]
         if not silent:
             return
         if deadline.expired:

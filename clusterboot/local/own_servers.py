@@ -175,6 +175,7 @@ class OwnServer(ABC):
 
     @property
     def _keeps_files(self) -> bool:
+        """Whether a restart keeps the server's RDB file even if no fault has saved it."""
         return self.server.keeps_data
 
     @property
@@ -220,14 +221,15 @@ class _GuardedServer(OwnServer):
         # Wait until the guardian has noticed the exit of the previous process. Before that, the guardian
         # would ignore the request to start the server.
         deadline = time.monotonic() + _WAIT_SECONDS
-        while True:
-            verb, _ = guardian.read_state(str(self.directory))
-            if verb != "started" or time.monotonic() >= deadline:
-                break
+        while self._is_listed_as_started() and time.monotonic() < deadline:
             time.sleep(_POLL_SECONDS)
         with _open_requests(self.directory.parent) as requests:
             (self.directory / guardian.STATE).unlink(missing_ok=True)
             os.write(requests, f"start {self._node.port}\n".encode())
+
+    def _is_listed_as_started(self) -> bool:
+        verb, _ = guardian.read_state(str(self.directory))
+        return verb == "started"
 
     def _exit_status(self) -> int | None:
         verb, status = guardian.read_state(str(self.directory))
@@ -314,6 +316,7 @@ def _spawned_servers(
     if cluster is None:
         return {}
     spawned.check_machine(key, cluster)
+    # A server that has saved its keys and exited is recorded without a process.
     if all(node.process is None for node in cluster.nodes):
         message = "the servers of this cluster were stopped with 'down --keep-data'."
         raise Refused.of("fault-impossible", message, hint=f"run '{UP} --spawn'")
@@ -337,7 +340,8 @@ def needs_healing(file: Path, topology: Topology, credentials: Mapping[str, Cred
             if server.state == "running":
                 continue
             was_saved_by_fault = server.saved_offset is not None
-            if was_saved_by_fault or isinstance(server, _GuardedServer):
+            is_throwaway = isinstance(server, _GuardedServer)
+            if was_saved_by_fault or is_throwaway:
                 return True
     return False
 

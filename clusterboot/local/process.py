@@ -20,7 +20,7 @@ from typing import NamedTuple
 from clusterboot.base.signals import STOP_SIGNALS
 
 _POLL_SECONDS = 0.01
-# Seconds between SIGTERM and SIGKILL.
+# Seconds that processes get to exit after SIGTERM, and again after SIGKILL.
 _GRACE_SECONDS = 3.0
 # Indexes into `_stat_fields`. These are fields 3, 20 and 22 of /proc/PID/stat, see proc(5).
 _STATE_INDEX = 0
@@ -137,6 +137,7 @@ def _wait_for_exit(running: list[Process]) -> list[Process]:
     """Wait up to `_GRACE_SECONDS` for the processes to exit, and return those that have not."""
     deadline = time.monotonic() + _GRACE_SECONDS
     while True:
+        # `_exists` is enough here, because `is_running` has already checked their working directories.
         running = [process for process in running if _exists(process)]
         if not running or time.monotonic() >= deadline:
             return running
