@@ -83,7 +83,7 @@ def pytest_runtest_protocol(item: pytest.Item) -> Iterator[None]:
     # skipped because the cluster is missing.
     has_skip_mark = any(mark.name in ("skip", "skipif") for mark in item.iter_markers())
     needs_cluster = "redis_cluster" in fixture_names and not has_skip_mark
-    if needs_cluster and _option(item.config, "topology"):
+    if needs_cluster and _option(item.config, "topology"):  # only a cluster from a topology file is shared
         _open_session(item.config)
     if lock := _session_lock(item.config):
         empties_cluster = "clean_redis_cluster" in fixture_names
@@ -109,7 +109,7 @@ def redis_cluster(request: pytest.FixtureRequest) -> Iterator[RedisCluster]:
         if session.lock:
             session.lock.acquire(exclusive=False)
         yield session.cluster
-        del request.config.stash[_SESSION]
+        del request.config.stash[_SESSION]  # so that no hook uses the session once its stack is closed
 
 
 @pytest.fixture
@@ -197,7 +197,8 @@ def _path_option(config: pytest.Config, name: str) -> str | None:
     text = _option(config, name)
     if text is None:
         return None
-    if name == "server" and os.sep not in text:
+    is_name_on_path = name == "server" and os.sep not in text
+    if is_name_on_path:
         return text
     current_dir = config.invocation_params.dir
     root = config.rootpath

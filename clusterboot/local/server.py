@@ -101,9 +101,10 @@ class Server:
     @property
     def configuration(self) -> tuple[Setting, ...]:
         """The settings for its config file. By default, the server has no persistence and binds to `host`."""
-        fixed = {"port": str(self.port)}
         if self.tls:
             fixed = {"port": "0", "tls-port": str(self.port)}  # port 0 turns off connections without TLS
+        else:
+            fixed = {"port": str(self.port)}
         fixed |= {"dir": ".", "pidfile": PIDFILE, "daemonize": "no"}
         fixed |= {"cluster-enabled": "yes", "cluster-config-file": "nodes.conf"}
         _, bus_port = self.ports
@@ -113,8 +114,8 @@ class Server:
             fixed["requirepass"] = _quote(self.password)
             fixed["masterauth"] = _quote(self.password)
         defaults = {"bind": self.host, "save": "", "appendonly": "no"}
-        chosen = merge_settings(defaults.items(), self.settings)
-        return merge_settings(chosen, fixed.items())
+        adjustable = merge_settings(defaults.items(), self.settings)
+        return merge_settings(adjustable, overrides=fixed.items())
 
     def write_config(self) -> None:
         """Create its data directory and its config file."""
@@ -133,9 +134,10 @@ class Server:
         """Return the problem for a client port or bus port that it cannot bind."""
         _, bus_port = self.ports
         port_kind = "bus port" if port == bus_port else "port"
-        message = f"its {port_kind} {port} is in use on {self.host}."
-        hint = "stop the process that is listening on it, or choose another port"
-        if not is_listening(self.host, port):
+        if is_listening(self.host, port):
+            message = f"its {port_kind} {port} is in use on {self.host}."
+            hint = "stop the process that is listening on it, or choose another port"
+        else:
             # The port is held either by an outgoing connection, or by a socket in TIME-WAIT that was opened
             # without SO_REUSEADDR.
             message = f"nothing is listening on its {port_kind} {port} on {self.host}, but the system is "
@@ -335,6 +337,7 @@ def _with_tls(connection: socket.socket, config: Mapping[str, str]) -> socket.so
 def read_reply(connection: socket.socket) -> str:
     """Return the server's text reply, an error that starts with "-", or "" if there is no reply."""
     with suppress(OSError, ValueError), connection, connection.makefile("rb") as replies:
+        # Read up to the first error or text reply. This skips the "+OK" for an AUTH that `send` has added.
         for line in replies:
             # Ignore "-ERR AUTH". A different server on this port may have no password, and still answer.
             if line.startswith(b"-") and not line.startswith(b"-ERR AUTH"):

@@ -18,7 +18,10 @@ _POLL_SECONDS = 0.01
 
 
 def stuck_problem(node: SpawnedNode, hint: str) -> Problem:
-    """Return the problem for a spawned server that is running but does not answer."""
+    """Return the problem for a spawned server that is running but does not answer.
+
+    `hint` is used unless a fault has paused the server.
+    """
     message = f"{node.name} does not answer, but its spawned server is running (process {node.pid})."
     if node.stopped_by_fault:
         hint = f"a fault has paused it: run '{HEAL}', then rerun the same command"
@@ -97,13 +100,13 @@ def save_and_stop(nodes: Sequence[SpawnedNode], deadline: float) -> None:
         connection.settimeout(_seconds_left(deadline))
         # SHUTDOWN replies only if it fails.
         error = read_reply(connection).removeprefix("-")
-        if not error:
-            _wait_for_exit(node, deadline)
         see_log = f"for details, see {node.log}"
         if error:
             hint = f"free up space if its disk is full, then {retry_hint}; {see_log}"
             problems.append(unsaved_problem(node.name, error, hint))
-        elif node.running:
+            continue
+        _wait_for_exit(node, deadline)
+        if node.running:
             hint = "it exits once it has finished; increase --timeout to wait longer"
             problems.append(unsaved_problem(node.name, "it is still writing them", hint))
         elif not exited_cleanly(node):

@@ -88,7 +88,8 @@ def server_for(
         BUS_PROTECTED_MODE: "no",
     }
     defaults = {name: value for name, value in optional_defaults.items() if name in optional}
-    if tls := topology.tls:
+    tls = topology.tls
+    if tls:
         defaults.update(spawned_files(tls, root).settings)
         if tls.ca is None:
             # Do not ask clients for a certificate. If a client has one, it is from an unknown CA.
@@ -102,14 +103,14 @@ def server_for(
         for key, value in announced.items():
             if value:
                 overrides[f"cluster-announce-{key}"] = str(value)
-    chosen = (*topology.servers.config, *overrides.items())
+    from_topology = (*topology.servers.config, *overrides.items())
     return Server(
         name=node.name,
         host=node.host,
         port=node.port,
         directory=root / directory_name(node.host, node.port),
         bus_port=node.bus_port,
-        settings=merge_settings(defaults.items(), chosen),
+        settings=merge_settings(defaults.items(), from_topology),
         password=password,
         tls=tls is not None,
     )
@@ -161,26 +162,34 @@ def difference_warnings(
             difference = f"{server.binary}, but servers.command is now {command}"
             names_by_difference[difference].append(node.name)
         with suppress(OSError):
-            old_lines = _unquoted(read_config(server.directory))
-            root = server.directory.parent
-            # Expect an optional default only if the server was started with that setting. A missing optional
-            # default is not reported as a difference.
-            old_names = {name for name, _ in old_lines}
-            wanted = server_for(topology, node, root, passwords.get(node.name), optional=old_names)
-            wanted_lines = _unquoted(wanted.configuration)
-            differing_lines = set(old_lines).symmetric_difference(wanted_lines)
-            differing_settings = sorted({name for name, _ in differing_lines})
+            differing_settings = _differing_settings(topology, node, server.directory, passwords)
             if differing_settings:
                 difference = f"with settings that differ from the topology ({join_few(differing_settings)})"
                 names_by_difference[difference].append(node.name)
     hint = f"run '{DOWN} --keep-data', then '{UP} --spawn' to restart without losing keys"
     warnings = []
     for difference, names in names_by_difference.items():
+        # For example: "2 spawned servers run with settings that differ from the topology (save): a and b."
         subject = count_of(len(names), "spawned server")
         message = f"{subject} {inflect('runs', names)} {difference}: {join_few(names)}."
         node_name = names[0] if len(names) == 1 else None
         warnings.append(warning("spawned-otherwise", message, node_name, hint=hint))
     return tuple(warnings)
+
+
+def _differing_settings(
+    topology: Topology, node: Node, directory: Path, passwords: Mapping[str, str]
+) -> list[str]:
+    """Name the settings in which the config file in `directory` differs from the topology. Raises OSError."""
+    old_lines = _unquoted(read_config(directory))
+    root = directory.parent
+    # Expect an optional default only if the server was started with that setting. A missing optional default
+    # is not reported as a difference.
+    old_names = {name for name, _ in old_lines}
+    wanted_server = server_for(topology, node, root, passwords.get(node.name), optional=old_names)
+    wanted_lines = _unquoted(wanted_server.configuration)
+    differing_lines = set(old_lines).symmetric_difference(wanted_lines)
+    return sorted({name for name, _ in differing_lines})
 
 
 def _unquoted(settings: Iterable[Setting]) -> list[Setting]:
@@ -233,13 +242,13 @@ def link_saved_keys(binary: Binary, server: Server, *, killed: bool) -> None:
             manifest = aof_dir / f"{aof.name}.manifest"
             if manifest.exists():
                 aof_exists = True
-        loads_aof = new["appendonly"] == "yes"
         if not rdb.exists():
             return
+        loads_aof = new["appendonly"] == "yes"
         aof_may_be_latest = killed or old["appendonly"] == "yes"
         if loads_aof and aof_exists and aof_may_be_latest:
             return
-        if not killed:
+        if not killed:  # the RDB file has all of the keys, so no AOF is needed
             shutil.rmtree(aof_dir, ignore_errors=True)
             aof.unlink(missing_ok=True)
         file_to_load = aof if loads_aof else server.directory / new["dbfilename"]

@@ -25,7 +25,7 @@ from clusterboot.topology.model import Node
 _READ_SECONDS = 1.0  # timeout for reading the topology file that a record points to
 # The fields that a record stores for the cluster and for each node. `encode` also stores each node's process.
 _CLUSTER_FIELDS = ("name", "file", "machine", "boot")
-_NODE_FIELDS = {"name": str, "host": str, "port": int, "binary": str, "version": str}
+_NODE_FIELDS = {"name": str, "host": str, "port": int, "binary": str, "version": str}  # with their types
 
 
 class SpawnedNode(NamedTuple):
@@ -97,17 +97,18 @@ class SpawnedCluster(NamedTuple):
         if not self.nodes:
             return ""
         cluster_directory = self.nodes[0].directory.parent
+        parent = cluster_directory.parent
         home = Path(os.path.expanduser("~"))  # noqa: PTH111 - never raises
-        if cluster_directory.parent.is_relative_to(home):
-            below_home = cluster_directory.parent.relative_to(home)
-            root = "~/" + shlex.quote(str(below_home))
+        if parent.is_relative_to(home):
+            below_home = parent.relative_to(home)
+            quoted_parent = "~/" + shlex.quote(str(below_home))
         else:
-            root = shlex.quote(str(cluster_directory.parent))
+            quoted_parent = shlex.quote(str(parent))
         # The directory's name ends in a unique digest, so * can replace the rest of the name. A leading dot
         # must stay, because * does not match it.
         dot = "." if cluster_directory.name.startswith(".") else ""
         _, _, digest = cluster_directory.name.rpartition("-")
-        return f"{root}/{dot}*-{digest}/*/{LOG}"
+        return f"{quoted_parent}/{dot}*-{digest}/*/{LOG}"
 
 
 def spawned_clusters() -> tuple[tuple[SpawnedCluster, ...], tuple[Problem, ...]]:
@@ -162,14 +163,17 @@ def cluster_key(file: Path, nodes: Iterable[Node]) -> str:
     usual_cluster = read_cluster(usual_key)
     if usual_cluster is not None and _listed_servers(nodes, usual_cluster):
         return usual_key
+    # Look for a cluster that belongs to this file, but is recorded under another key.
     clusters, _ = _read_clusters()
     for key, cluster in clusters.items():
         has_same_path = str(cluster.file) == usual_key
         if has_same_path:
-            if _listed_servers(nodes, cluster):
-                return key
-        elif _has_moved(cluster, nodes):
+            belongs_to_file = bool(_listed_servers(nodes, cluster))
+        else:
+            belongs_to_file = _has_moved(cluster, nodes)
+        if belongs_to_file:
             return key
+    # No cluster belongs to this file yet. The usual key is free unless another cluster still uses it.
     if usual_cluster is not None and usual_cluster.in_use:
         return key_with_addresses
     return usual_key
@@ -285,7 +289,7 @@ def decode(key: str, data: dict[str, Any]) -> SpawnedCluster:
         entries = _typed_field(data, "nodes", list)
         nodes = tuple(_decode_node(entry, root, boot) for entry in entries)
     except (KeyError, TypeError) as error:
-        field_name = error.args[0]
+        field_name = error.args[0]  # the name of the missing or invalid field (see `_typed_field`)
         reason = f"{field_name!r} is missing or has an invalid value"
         raise records.corrupt_error(records.record_path(key), reason) from None
     # Records from earlier versions have no "kept" field.
@@ -339,7 +343,7 @@ def _from_pidfile(directory: Path, exited_pid: int | None) -> process.Process | 
         return None
     if pid == exited_pid:
         return None
-    server = process.identify(pid, directory)
-    if server is not None and process.is_running(server):
-        return server
+    candidate = process.identify(pid, directory)
+    if candidate is not None and process.is_running(candidate):
+        return candidate
     return None

@@ -61,7 +61,7 @@ def deferred_reporter(open_screen: Callable[[Clock], RunReporter]) -> Iterator[R
         nonlocal timer
         unshown.append((time.monotonic(), event))
         if screen is not None:
-            open_and_flush()
+            open_and_flush()  # only flushes, because the screen is already open
         elif isinstance(event, Looked):
             timer.cancel()
             timer = loop.call_later(_AFTER_LOOK_SECONDS, on_timer)

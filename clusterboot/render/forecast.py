@@ -21,6 +21,7 @@ def headline(result: UpResult) -> str:
     if result.forecast is not None:
         return summary(result.forecast)
     shape = cluster_shape(result.topology, result.target, meet_only=result.mesh_only)
+    # `joined` counts the current members. It is set only in a dry run for a mesh alone.
     has_same_node_count = result.joined is None or result.joined == len(result.topology.nodes)
     if has_same_node_count:
         return shape
@@ -29,15 +30,15 @@ def headline(result: UpResult) -> str:
 
 def summary(forecast: Forecast) -> str:
     """Return a summary such as "6 nodes, 3 → 6 primaries, 3 → 0 replicas; 8,192 slots move"."""
-    before = _counts(forecast.before, forecast.down)
-    after = _counts(forecast.after, forecast.down)
-    counts = []
-    for old, new, (singular, plural) in zip(before, after, _NOUNS, strict=True):
+    old_counts = _counts(forecast.before, forecast.down)
+    new_counts = _counts(forecast.after, forecast.down)
+    phrases = []
+    for old, new, (singular, plural) in zip(old_counts, new_counts, _NOUNS, strict=True):
         if old != new:
-            counts.append(f"{old} → {count_of(new, singular, plural)}")
+            phrases.append(f"{old} → {count_of(new, singular, plural)}")
         elif new > 0:
-            counts.append(count_of(new, singular, plural))
-    clauses = [", ".join(counts), ", ".join(_other_changes(forecast))]
+            phrases.append(count_of(new, singular, plural))
+    clauses = [", ".join(phrases), ", ".join(_other_changes(forecast))]
     return "; ".join(clause for clause in clauses if clause)
 
 
@@ -110,7 +111,8 @@ def _describe_after(forecast: Forecast, name: str, balanced: BalanceTotals | Non
         return "removed"
     if name in forecast.down:
         return "down"
-    if new.primary or not forecast.slots_known:
+    is_replica = bool(new.primary)
+    if is_replica or not forecast.slots_known:
         return new.role
     if balanced and name in balanced.after:
         return f"primary, {share_of(balanced.by, balanced.after, name)}"

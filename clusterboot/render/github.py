@@ -133,6 +133,7 @@ def _as_mermaid_entity(character: re.Match[str]) -> str:
 
 def job_summary(result: UpResult, errors: Sequence[Problem] = (), max_bytes: int = MAX_SUMMARY_BYTES) -> str:
     """Return the Markdown job summary. To fit into `max_bytes`, it drops the diagrams first, then rows."""
+    # Each attempt has a limit for the rows, and the lines for the diagrams.
     attempts = [
         (MAX_ROWS, _diagrams(result)),
         (MAX_ROWS, _NO_DIAGRAMS),
@@ -225,26 +226,9 @@ def _node_table(result: UpResult, max_rows: int) -> list[str]:
 
 def _diagrams(result: UpResult) -> Sequence[str]:
     """Return the Markdown for two diagrams. One links primaries to their replicas, and one shows MEETs."""
-    planned = result.forecast
-    places = planned.after if planned else {row.name: row for row in result.nodes}
-    slots_known = planned is None or planned.slots_known
-    slots_by_node = {name: place.slots.summary if slots_known else "" for name, place in places.items()}
-    # Primaries get no arrow, and neither does a replica whose primary is not in the diagram.
-    arrows = [
-        (place.primary, "-->", name) for name, place in places.items() if place.primary in slots_by_node
-    ]
-    shard_diagram = _flowchart(slots_by_node, arrows)
-    if result.dry_run:
-        meets = result.plan.meets
-    else:
-        sent = [done.step for done in result.steps if isinstance(done.step, Meet)]
-        meets = tuple(dict.fromkeys(sent))  # a MEET that was sent again gets only one arrow
-    meeting_nodes = []
-    for meet in meets:
-        meeting_nodes += [meet.node, meet.peer]
-    nodes_without_slots = dict.fromkeys(meeting_nodes, "")
-    meet_arrows = [(meet.node, "-->|MEET|", meet.peer) for meet in meets]
-    meet_diagram = _flowchart(nodes_without_slots, meet_arrows)
+    shard_diagram = _shard_diagram(result)
+    meets = _planned_or_sent_meets(result)
+    meet_diagram = _meet_diagram(meets)
     exceeds_limits = any(required_limits(diagram) for diagram in (shard_diagram, meet_diagram))
     if len(result.nodes) > _MAX_DIAGRAM_NODES or exceeds_limits:
         return _NO_DIAGRAMS
@@ -254,6 +238,34 @@ def _diagrams(result: UpResult) -> Sequence[str]:
         lines += ["", f"How the nodes {verb}:", ""]
         lines += [f"```mermaid\n{meet_diagram}```"]
     return lines
+
+
+def _shard_diagram(result: UpResult) -> str:
+    planned = result.forecast
+    places = planned.after if planned else {row.name: row for row in result.nodes}
+    slots_known = planned is None or planned.slots_known
+    slots_by_node = {name: place.slots.summary if slots_known else "" for name, place in places.items()}
+    # Primaries get no arrow, and neither does a replica whose primary is not in the diagram.
+    arrows = [
+        (place.primary, "-->", name) for name, place in places.items() if place.primary in slots_by_node
+    ]
+    return _flowchart(slots_by_node, arrows)
+
+
+def _planned_or_sent_meets(result: UpResult) -> Sequence[Meet]:
+    if result.dry_run:
+        return result.plan.meets
+    sent = [done.step for done in result.steps if isinstance(done.step, Meet)]
+    return tuple(dict.fromkeys(sent))  # a MEET that was sent again gets only one arrow
+
+
+def _meet_diagram(meets: Sequence[Meet]) -> str:
+    meeting_nodes = []
+    for meet in meets:
+        meeting_nodes += [meet.node, meet.peer]
+    slots_by_node = dict.fromkeys(meeting_nodes, "")  # this diagram shows no slots
+    arrows = [(meet.node, "-->|MEET|", meet.peer) for meet in meets]
+    return _flowchart(slots_by_node, arrows)
 
 
 def _omitted_note(rows: Sequence[object], max_rows: int, noun: str) -> list[str]:

@@ -52,6 +52,7 @@ def group_problems(problems: Iterable[Problem]) -> list[Group]:
 
     Problems with different advice stay separate, because each node may need its own command.
     """
+    # The problems that share a key form a group. Within a group, they are keyed by how they name their node.
     problems_by_key: dict[object, dict[str, Problem]] = {}
     for problem in problems:
         before, mention, after = _split_at_node(problem)
@@ -78,12 +79,12 @@ def _split_at_node(problem: Problem) -> tuple[str, str, str]:
     if not node:
         return message, "", ""
     name_and_address = re.escape(node) + _ADDRESS
-    mention = re.search(_WORD_START + name_and_address + _WORD_END, message)
-    if mention is None:
+    match = re.search(_WORD_START + name_and_address + _WORD_END, message)
+    if match is None:
         return message, node, ""
     # Split a sentence about two nodes only if this node is its subject. Readers assume that the nodes after
     # "Same on" take the place of the subject.
-    is_subject = mention.start() == 0
+    is_subject = match.start() == 0
     if problem.peer and not is_subject:
         return message, node, ""
-    return message[: mention.start()], mention[0], message[mention.end() :]
+    return message[: match.start()], match[0], message[match.end() :]

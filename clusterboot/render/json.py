@@ -186,7 +186,7 @@ def _after(forecast: results.Forecast) -> list[Document]:
 
 
 def status(result: results.StatusResult, exit_status: Exit | None = None) -> Document:
-    """Return the document of `status`."""
+    """Return the document of `status`. A nonzero `exit_status` overrides the result's own."""
     reasons = [problem(reason) for reason in result.verdict.reasons]
     fields: Document = {
         "ready": result.ready,
@@ -283,8 +283,8 @@ def migrate(
     document = restore(result.copy, source=[source], target=target, errors=errors)
     document["command"] = "migrate"
     pause_seconds = result.pause_seconds
-    has_paused = pause_seconds is not None
-    if result.unfenced or has_paused:
+    has_cut_over = pause_seconds is not None
+    if result.unfenced or has_cut_over:
         document["changed"] = True
     document["followed"] = result.followed
     document["compared"] = result.compared
@@ -392,7 +392,7 @@ def _document(
         "exit": int(status),
         "errors": [problem(error) for error in errors],
         "warnings": [problem(warning) for warning in warnings],
-        "changed": False,
+        "changed": False,  # a default, which `fields` may override
         **fields,
     }
 
