@@ -18,7 +18,7 @@ async def flush(fleet: Asker, names: Iterable[str]) -> None:
     """Run FLUSHALL on the current primaries among `names`. Raises NodeFailed unless that covers all slots."""
 
     async def flush_node(name: str) -> Slots:
-        """Flush a node if it is a primary, and return its slots."""
+        """Flush a node if it is a primary, and return its slots. A replica has none."""
         nodes, replication = await ask_or_raise(fleet, name, CLUSTER_NODES, INFO_REPLICATION)
         own = next(peer for peer in parse_nodes(as_text(nodes), fleet.peer_cache) if peer.myself)
         if not own.is_replica:

@@ -275,7 +275,7 @@ class ThrowawayCluster:
                 if error.problems[0].kind is not Kind.PORT_TAKEN or retries_left < 0:
                     raise
                 self._start_on_another_port(index)
-            return self._servers[index]
+            return self._servers[index]  # a new object if the server was restarted above
 
         self._deadline.seconds = timeout
         wait_for_servers(self._servers, check, self._deadline)
@@ -308,9 +308,9 @@ class ThrowawayCluster:
         credential = (None, self.password)  # no username, so the default user logs in
         fleet = Fleet(topology, lambda node: credential, on_exchange=on_exchange)
         try:
+            self._deadline.seconds = timeout
             # `up` needs no helper process to revert lowered settings. If this process is killed, the
             # guardian stops the servers anyway.
-            self._deadline.seconds = timeout
             request = UpRequest(
                 topology,
                 fleet,
@@ -364,8 +364,9 @@ class ThrowawayCluster:
         if first not in _USABLE_PORTS or last not in _USABLE_PORTS:
             message = f"{count_of(count, 'node')} cannot start at port {first}: each also needs the port "
             message += f"{BUS_OFFSET} higher, for the cluster bus."
-            raise usage_error(message, f"use a first port from 1 to {_USABLE_PORTS.stop - count}")
-        return range(first, first + count)
+            highest_first = _USABLE_PORTS[-1] - (count - 1)
+            raise usage_error(message, f"use a first port from 1 to {highest_first}")
+        return range(first, last + 1)
 
     def _new_server(self, port: int) -> Server:
         directory = self.guardian.directory / str(port)

@@ -162,8 +162,8 @@ def _refuse_list(text: str) -> None:
     if re.search(r":[0-9]+\s*,", text):
         raise AddressError("each node needs its own entry, on a separate line or separated by commas in [ ]")
     if re.search(r":[0-9]+@[0-9]+\s*,", text):
-        example = "as in 10.0.0.1:7001@17001,redis-1; each node needs its own entry"
-        raise AddressError(f"only a hostname may follow the bus port, {example}")
+        rule = "only a hostname may follow the bus port, as in 10.0.0.1:7001@17001,redis-1"
+        raise AddressError(f"{rule}; each node needs its own entry")
 
 
 def split_list(text: str) -> list[str]:
@@ -252,8 +252,6 @@ def _parse_ports(text: str, noun: str) -> range:
         if _BRACES.search(text):
             rule = "a port range must look like 7001-7006 or {7001..7006}"
         raise AddressError(f"{rule}, not {excerpt(text)}")
-    low = int(match[1])
-    high = int(match[2]) if match[2] else low
     for digits in match.groups():
         if digits is None:  # a single port has no second number
             continue
@@ -261,6 +259,8 @@ def _parse_ports(text: str, noun: str) -> range:
             raise AddressError(f"the {noun} {excerpt(digits)} has a leading zero; use {int(digits)}")
         if not 1 <= int(digits) <= MAX_PORT:
             raise AddressError(f"the {noun} must be from 1 to {MAX_PORT}, not {digits}")
+    low = int(match[1])
+    high = int(match[2]) if match[2] else low
     if low > high:
         raise AddressError(f"the {noun} range {text} is reversed")
     return range(low, high + 1)
@@ -307,6 +307,7 @@ def check_host(host: str) -> str:
     is_hostname = len(host) <= 253 and all(map(_DNS_LABEL.fullmatch, labels))
     if is_hostname and not host_range:  # a range such as 10.0.0.1-6 also has valid labels
         return host
+    # Only an IPv6 address can still be valid. The other checks below only choose the error message.
     if re.search("[@＠﹫]", host):  # '@', or its fullwidth or small form
         raise LoginInAddressError("a host cannot contain '@'")
     for pattern, message in _NOT_IN_A_HOST.items():

@@ -59,21 +59,23 @@ def bracket_typo(text: str, place: Span) -> Typo | None:
     first = values[0]
     if first.start() >= place.column:
         return None  # the parser failed before this value, not inside it
-    replacement_hint = _replacement_hint(values)
-    # Find the key that the value belongs to, which is the last key before the value. Ignore the keys inside
-    # any mapping that is closed before the value starts.
-    before_first = re.sub(_ONE_LINE_MAPPING, "", safe_part[: first.start()])
-    keys = re.findall(r"(\w+): ", before_first)
-    if replacement_hint:
-        hint = replacement_hint
-    elif not keys or keys[-1] in ("nodes", "retire"):
+    hint = _replacement_hint(values)
+    if hint is None:
+        if _is_under_other_key(before_value=safe_part[: first.start()]):
+            return None  # other text, such as a zone, only needs quotes
         hint = 'write it like 10.0.0.1:7001-7006, "redis-{1..6}:6379" or "[::1]:7001"'
-    else:
-        return None  # other text, such as a zone, only needs quotes
     how_yaml_reads = "[ ] as a list" if "[" in first.group() else "{ } as a mapping"
     message = f"YAML reads {how_yaml_reads}, not as part of this address"
     span = Span(line=place.line, column=first.start() + 1)
     return Typo(message=message, span=span, hint=hint)
+
+
+def _is_under_other_key(before_value: str) -> bool:
+    """Return whether a value belongs to a key on its line other than 'nodes' and 'retire'."""
+    # The value belongs to the last key before it. Ignore the keys inside any mapping that is already closed.
+    without_mappings = re.sub(_ONE_LINE_MAPPING, "", before_value)
+    keys = re.findall(r"(\w+): ", without_mappings)
+    return bool(keys) and keys[-1] not in ("nodes", "retire")
 
 
 def _last_key_line(lines: list[str]) -> str:
@@ -99,8 +101,8 @@ def _replacement_hint(values: list[re.Match[str]]) -> str | None:
             conditions.append(condition)
     if not changes:
         return None
-    assumptions = "".join(conditions)  # a condition is either empty or a phrase like "if the port is 6379, "
-    return f"{assumptions}replace {join_words(changes)}"
+    prefix = "".join(conditions)  # a condition is either empty or a phrase like "if the port is 6379, "
+    return f"{prefix}replace {join_words(changes)}"
 
 
 def _replacement(value: re.Match[str]) -> tuple[str, str] | None:
@@ -118,16 +120,16 @@ def _replacement(value: re.Match[str]) -> tuple[str, str] | None:
         meant = _read_mapping(old)
         before = line[: line.find(old)].rstrip()
     nodes, condition = rewrite_nodes(meant)
-    new = ", ".join(nodes)
-    if before.endswith(("nodes:", "retire:")):
-        new = f"[{new}]"
-    elif before.endswith(":"):
-        return None  # this is the value of another key, such as 'replica_of'
-    elif len(nodes) > 1 and before.strip() == "-":  # one list entry has to become several
-        entries = "".join(f"\n- {node}" for node in nodes)
-        return f"this line with:{entries}", condition
     if not nodes:
         return None
+    new = ", ".join(nodes)
+    if before.endswith(("nodes:", "retire:")):
+        return f"{old} with [{new}]", condition
+    if before.endswith(":"):
+        return None  # this is the value of another key, such as 'replica_of'
+    if len(nodes) > 1 and before.strip() == "-":  # one list entry has to become several
+        entries = "".join(f"\n- {node}" for node in nodes)
+        return f"this line with:{entries}", condition
     return f"{old} with {new}", condition
 
 

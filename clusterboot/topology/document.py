@@ -143,13 +143,13 @@ class _Parser:
 
     def _read_value(self, event: Any, depth: int) -> _Value:
         span = span_of_mark(event.start_mark)
-        count_before = self._value_count
-        value: Any = INVALID
         if isinstance(event, yaml.AliasEvent):
             return self._resolve_alias(event.anchor or "", span)
+        count_before = self._value_count
         if event.anchor:
             self._anchors[event.anchor] = (INVALID, span, _NO_SIZE)  # a placeholder until the value is read
         span.source = self._text[event.start_mark.index : event.end_mark.index]
+        value: Any
         if isinstance(event, yaml.ScalarEvent):
             span.text = event.value
             span.unquoted = event.implicit[0]  # PyYAML's flag for a plain scalar without a tag
@@ -157,6 +157,7 @@ class _Parser:
                 value = plain_value(event.value) if span.unquoted else event.value
             else:
                 self._report_tag(span)
+                value = INVALID
         elif depth >= MAX_DEPTH:
             message = f"this is nested more than {MAX_DEPTH} levels deep; a topology file needs only 4"
             self._problems.fail("topology-nesting", message, span)
@@ -236,10 +237,11 @@ class _Parser:
         if is_known_and_complete:
             return value, value_span
         # Do not show the name, because it may be a password that starts with *.
-        message = "'*' starts a YAML alias, but no anchor ('&') with that name comes before it"
         is_being_read = name in self._anchors
         if is_being_read:
             message = "this alias refers to a value that contains the alias itself"
+        else:
+            message = "'*' starts a YAML alias, but no anchor ('&') with that name comes before it"
         hint = "if the '*' is part of the value, put the value in quotes"
         self._problems.add("topology-alias", message, span, hint=hint)
         return INVALID, span

@@ -148,7 +148,7 @@ async def apply_fault(
 @contextmanager
 def _explain_errors(cluster: LocalCluster, fault: Fault, deadline: Deadline) -> Iterator[None]:
     """Turn a timeout or an OSError into a ClusterbootError. Add the result so far to any ClusterbootError."""
-    try:
+    try:  # nested, so that the errors raised by the inner handlers get the result too
         try:
             yield
         except (TimeoutError, Interrupted) as error:

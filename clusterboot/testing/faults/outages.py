@@ -18,7 +18,7 @@ from functools import partial
 
 from clusterboot.base.causes import Cause
 from clusterboot.core.control.replica_wait import wait_for_replicas
-from clusterboot.core.nodes.views import Views, to_int
+from clusterboot.core.nodes.views import View, Views, to_int
 from clusterboot.errors import NodeFailed, Problem, warning
 from clusterboot.local.own_servers import OwnServer, Saved
 from clusterboot.local.server import is_listening, unsaved_problem
@@ -68,7 +68,7 @@ async def _save_and_signal(cluster: LocalCluster, server: OwnServer, signum: int
     try:
         if server.state == "running":
             server.note_saved(None)
-            save_problem = None
+            save_problem = None  # stays None if the server is stuck
             with _unless_stuck():
                 save_problem = await _save_keys(cluster, server)
             if save_problem and signum == signal.SIGKILL:
@@ -94,31 +94,14 @@ def _unless_stuck() -> Iterator[None]:
 
 async def _save_keys(cluster: LocalCluster, server: OwnServer) -> Problem | None:
     """Pause a server's writes and save its keys. Return a problem if the keys still exist only in memory."""
-    fleet = cluster.fleet
     name = server.name
-    has_copy = False
     async with asyncio.timeout(_ANSWER_SECONDS):
         # Pause writes even on a replica, because the replica may be promoted at any moment.
-        await ask_or_raise(fleet, name, PAUSE_WRITES)
+        await ask_or_raise(cluster.fleet, name, PAUSE_WRITES)
     look = await cluster.look([name])
     view = look.all_views[name]
-    with suppress(NodeFailed, TimeoutError):
-        async with asyncio.timeout(_ANSWER_SECONDS):
-            views = (await cluster.look()).views
-        if not view.me.is_replica:
-            await wait_for_replicas(fleet, view, views)
-        has_running_primary = view.me.primary_id in views.name_by_id
-        has_synced_replica = any(other.in_sync and other.me.primary_id == view.id for other in views.values())
-        has_copy = has_running_primary or has_synced_replica
-    reply: Reply = None
-
-    async def save_is_turned_away() -> bool:
-        """Send SAVE and keep its reply in `reply`. Return whether another save is in progress."""
-        nonlocal reply
-        [reply] = await fleet.ask(name, ("SAVE",), timeout=_SAVE_SECONDS)
-        return "in progress" in str(reply)
-
-    await poll_while(save_is_turned_away, seconds=_SAVE_SECONDS, pause=POLL_SECONDS)
+    has_copy = await _wait_for_copy(cluster, view)
+    reply = await _send_save(cluster, name)
     if reply == "OK":
         history = view.info.get("master_replid", "0")
         offset = to_int(view.info.get("master_repl_offset", "0"))
@@ -128,6 +111,32 @@ async def _save_keys(cluster: LocalCluster, server: OwnServer) -> Problem | None
         return None
     hint = f"free up space in {server.directory}, or allow SAVE; to lose the keys, kill the process yourself"
     return unsaved_problem(name, "saving failed and no replica has them, so it was not killed", hint=hint)
+
+
+async def _wait_for_copy(cluster: LocalCluster, view: View) -> bool:
+    """Let a server's replicas catch up. Return whether another running server is known to have its keys."""
+    with suppress(NodeFailed, TimeoutError):
+        async with asyncio.timeout(_ANSWER_SECONDS):
+            views = (await cluster.look()).views
+        if not view.me.is_replica:
+            await wait_for_replicas(cluster.fleet, view, views)
+        has_running_primary = view.me.primary_id in views.name_by_id
+        has_synced_replica = any(other.in_sync and other.me.primary_id == view.id for other in views.values())
+        return has_running_primary or has_synced_replica
+    return False
+
+
+async def _send_save(cluster: LocalCluster, name: str) -> Reply:
+    """Send SAVE, and repeat it for a limited time while another save is running. Return the last reply."""
+    reply: Reply = None
+
+    async def save_is_turned_away() -> bool:
+        nonlocal reply
+        [reply] = await cluster.fleet.ask(name, ("SAVE",), timeout=_SAVE_SECONDS)
+        return "in progress" in str(reply)
+
+    await poll_while(save_is_turned_away, seconds=_SAVE_SECONDS, pause=POLL_SECONDS)
+    return reply
 
 
 async def _unpause(cluster: LocalCluster, names: Collection[str]) -> None:
@@ -190,7 +199,7 @@ async def revive(
         async with cluster.quick_syncs() as extend_quick_syncs:
             if paused:
                 killed = await _resume(cluster, paused)
-                stopped = [*stopped, *killed]
+                stopped = [*stopped, *killed]  # from here on, every server that has to be started
                 await extend_quick_syncs()
             line_by_name = {server.name: cluster.saved_line(server.name) for server in stopped}
             unsaved = {server.name for server in stopped if server.saved_offset is None}
@@ -315,16 +324,20 @@ async def _replace_if_needed(cluster: LocalCluster, server: OwnServer, views: Vi
         await take_over(cluster, replica)
     replica_is_current = replica is not None and shards.has_followed(replica)
     if not server.has_all_keys_on_disk and not replica_is_current:
-        if replica:
-            outcome = f"its replica {replica.name} may have old values and deleted keys"
-        elif server.has_keys_on_disk:
-            outcome = "its last snapshot may have old values and deleted keys"
-        else:
-            outcome = "no replica had them"
-        message = f"{server.name} had stopped without saving its keys, and {outcome}."
-        hint = "stop a server with the fault 'kill', which saves its keys first"
-        cluster.warnings.append(warning("started-without-keys", message, server.name, hint=hint))
+        _warn_of_unsaved_keys(cluster, server, replica)
     return replica is not None
+
+
+def _warn_of_unsaved_keys(cluster: LocalCluster, server: OwnServer, promoted: View | None) -> None:
+    if promoted:
+        outcome = f"its replica {promoted.name} may have old values and deleted keys"
+    elif server.has_keys_on_disk:
+        outcome = "its last snapshot may have old values and deleted keys"
+    else:
+        outcome = "no replica had them"
+    message = f"{server.name} had stopped without saving its keys, and {outcome}."
+    hint = "stop a server with the fault 'kill', which saves its keys first"
+    cluster.warnings.append(warning("started-without-keys", message, server.name, hint=hint))
 
 
 def _unreplaced_reason(cluster: LocalCluster, server: OwnServer, views: Views) -> str | None:

@@ -73,9 +73,9 @@ def _choose_replica(cluster: LocalCluster, views: Views, owner: str) -> View:
     if line.has_open_slots and not replicates_setslot(replicas[0]):
         message = f"{owner} has a half-moved slot, which its replica does not know of, so keys could be lost."
         raise impossible(message)
-    server = cluster.servers[owner]
     if is_owner_running:
-        return replicas[0]
+        return replicas[0]  # the one with the most data
+    server = cluster.servers[owner]
     replica = shards.successor(views, line.id, server.saved_offset, has_files=server.has_keys_on_disk)
     if replica:
         return replica

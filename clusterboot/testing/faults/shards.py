@@ -151,11 +151,11 @@ def listable_replicas(views: Views) -> list[View]:
 def has_followed(replica: View) -> bool:
     """Return whether a replica has been in sync since it started. If not, its keys may be of any age."""
     down_seconds = replica.info.get("master_link_down_since_seconds", "0")
-    # If the link was never up, Redis 6.2 reports the seconds since 1970, and later versions report -1.
     was_never_up = down_seconds == "-1"
     if was_never_up or not down_seconds.isdigit():
         return False
-    max_seconds_since_start = replica.uptime + 1
+    # If the link was never up, Redis 6.2 reports the seconds since 1970 instead of -1.
+    max_seconds_since_start = replica.uptime + 1  # the uptime is in whole seconds
     return to_int(down_seconds) <= max_seconds_since_start
 
 

@@ -84,7 +84,7 @@ async def _plan_move(cluster: LocalCluster, slot: int, to: str | None) -> tuple[
     importers = [view for view in others if slot in dict(view.me.importing)]
     importer_ids = [view.id for view in importers]
     migrating_to_ids = [to_id for number, to_id in source.me.migrating if number == slot]
-    if importer_ids != migrating_to_ids:
+    if importer_ids != migrating_to_ids:  # both are empty unless the slot is half moved
         raise impossible(f"slot {slot} is half moved, and its source or target has failed over since.")
     if not others:
         hint = "start the cluster with at least two primaries"
@@ -95,17 +95,20 @@ async def _plan_move(cluster: LocalCluster, slot: int, to: str | None) -> tuple[
     with_slots = [view for view in others if view.me.slots]
     without_slots = [view for view in others if not view.me.slots]
     targets = importers or (with_slots + without_slots)  # a half-moved slot can go only to its importer
+    default_target = targets[0]
+    if wanted_name is None:
+        return views, source, default_target
     for target in targets:
-        if wanted_name is None or wanted_name == target.name:
+        if target.name == wanted_name:
             return views, source, target
     if wanted_name == source.name:
         why = "that node already owns it"
     elif importers:
-        why = f"it is half moved to {targets[0].name}"
+        why = f"it is half moved to {default_target.name}"
     else:
         why = "that node is a replica"
     raise impossible(
-        f"slot {slot} cannot move to {wanted_name}, because {why}.", f"move it to {targets[0].name}"
+        f"slot {slot} cannot move to {wanted_name}, because {why}.", f"move it to {default_target.name}"
     )
 
 
