@@ -46,18 +46,15 @@ class Problems:
         If there is a typo at that position, the typo is reported instead. `secret` means that the text at
         that position may be a password.
         """
-        position: _Position = ()
-        if span:
-            typo = typo_in_value(span, message, secret)
-            if typo:
-                if option_message:  # the message for options must mention the typo too
-                    option_typo = typo_in_value(span, option_message, secret)
-                    option_message = option_typo.message if option_typo else None
-                message, span, hint = typo
-            position = (span.line, span.column)
+        if span and (typo := typo_in_value(span, message, secret)):
+            if option_message:  # the message for options must mention the typo too
+                option_typo = typo_in_value(span, option_message, secret)
+                option_message = option_typo.message if option_typo else None
+            message, span, hint = typo
+        position: _Position = (span.line, span.column) if span else ()
         if (position, message) in self._problems:
             return
-        if self.is_full():
+        if self.is_full():  # this also records that a problem was left out
             return
         location = Location(self._file, *position)  # an empty position adds no line or column
         problem = Problem(code, message, node=node, peer=peer, hint=hint, exit=Exit.USAGE, location=location)

@@ -170,6 +170,7 @@ def _sorted_by_keyword(schema: Schema) -> Schema:
     return dict(sorted(schema.items()))
 
 
+# These are JSON Schemas. A name without the underscore, such as `NODE` for `_NODE`, is a `Spec` further down.
 _STRING = {"type": "string"}
 _INTEGER = {"type": "integer"}
 _BOOLEAN = {"type": "boolean"}
@@ -381,7 +382,7 @@ SECTIONS = {
 
 def json_schema() -> Schema:
     """Return the JSON Schema (draft 2020-12) of a topology file; `make schema` writes it to schema.json."""
-    top_level, *sections = SECTIONS.values()
+    top_level, *sections = SECTIONS.values()  # the top level is listed first
     sections.sort(key=lambda section: section.title)
     return {
         "$schema": "https://json-schema.org/draft/2020-12/schema",

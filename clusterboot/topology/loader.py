@@ -39,15 +39,13 @@ def load(data: bytes | str, file: str) -> Topology:
             message, span, hint = foreign_format
             Problems(file).fail("topology-syntax", message, span, hint)
         if problems.is_yaml:
-            raise
+            raise  # the explanations below apply only if the YAML parser failed
         repaired = syntax.add_missing_colons(text)
         if repaired != text:
             # The repaired text still has the user's mistake, but as valid YAML it gets a better explanation.
             return load(repaired, file)
         failed_at = error.problems[-1].location
-        if failed_at is None:
-            raise
-        if failed_at.line and failed_at.column:
+        if failed_at is not None and failed_at.line and failed_at.column:
             place = Span(line=failed_at.line, column=failed_at.column)
             typo = brackets.bracket_typo(text, place)
             if typo:
@@ -67,7 +65,7 @@ def _load(text: str, directory: Path, problems: Problems) -> Topology:
     simple_keys = ("name", "primaries", "replicas", "slots", "balance", "tls", "servers")
     fields = {key: given[key] for key in simple_keys if key in given}
     plan_fields = given.get("plan", {})
-    topology = Topology(nodes=(), **fields, **plan_fields)
+    topology = Topology(nodes=(), **fields, **plan_fields)  # the nodes are added once they are valid
     drafts = expand("nodes", given["nodes"], span, problems)
     problems.raise_if_any()
     retiring = expand_retired(given.get("retire", []), topology, span, problems)

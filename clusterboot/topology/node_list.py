@@ -222,7 +222,15 @@ def _check_member_entry(member: NodeDraft, problems: Problems) -> bool:
 
 def _check_retiring(retiring: list[NodeDraft], drafts: list[NodeDraft], problems: Problems) -> None:
     """Find retiring members that are listed twice, or that have the address or name of a staying node."""
-    once_hint = "list each member once"
+    with_address = [member for member in retiring if member.host]
+    hint = "list each member once"
+    _check_ids_listed_once(retiring, hint, problems)
+    _check_listed_once(with_address, code="topology-retire", hint=hint, problems=problems)
+    _check_staying_addresses(with_address, drafts, problems)
+    _check_names(retiring, drafts, problems)
+
+
+def _check_ids_listed_once(retiring: list[NodeDraft], hint: str, problems: Problems) -> None:
     first_by_id: dict[str, NodeDraft] = {}
     for member in retiring:
         if not member.id:
@@ -230,10 +238,11 @@ def _check_retiring(retiring: list[NodeDraft], drafts: list[NodeDraft], problems
         first = first_by_id.setdefault(member.id, member)
         if first is not member:
             message = f"the ID {member.id} is listed twice, first on line {first.span.line}"
-            problems.add("topology-retire", message, member.span.at("id"), node=member.name, hint=once_hint)
-    with_address = [member for member in retiring if member.host]
-    # This reports duplicate addresses. The index that it returns is not needed here.
-    _check_listed_once(with_address, code="topology-retire", hint=once_hint, problems=problems)
+            problems.add("topology-retire", message, member.span.at("id"), node=member.name, hint=hint)
+
+
+def _check_staying_addresses(retiring: list[NodeDraft], drafts: list[NodeDraft], problems: Problems) -> None:
+    """Find retiring members that have the listed or announced address of a staying node."""
     staying_by_endpoint: dict[Endpoint, NodeDraft] = {}
     for node in drafts:
         if node.announce:
@@ -242,15 +251,14 @@ def _check_retiring(retiring: list[NodeDraft], drafts: list[NodeDraft], problems
     for node in drafts:  # a listed address takes precedence over an announced one
         staying_by_endpoint[node.endpoint] = node
     conflicts = []
-    for member in with_address:
+    for member in retiring:
         if member.endpoint in staying_by_endpoint:
             conflicts.append((member, staying_by_endpoint[member.endpoint]))
-    for member, draft, subject_and_verb in _group_by_entry(conflicts):
-        where = "listed under 'nodes'" if draft.endpoint == member.endpoint else "announced by the node"
-        message = f"{subject_and_verb} also {where} on line {draft.span.line}"
+    for member, node, subject_and_verb in _group_by_entry(conflicts):
+        where = "listed under 'nodes'" if node.endpoint == member.endpoint else "announced by the node"
+        message = f"{subject_and_verb} also {where} on line {node.span.line}"
         hint = "list it only under 'nodes' to keep it, or only under 'retire' to remove it"
-        problems.add("topology-retire", message, member.span, node=member.name, peer=draft.name, hint=hint)
-    _check_names(retiring, drafts, problems)
+        problems.add("topology-retire", message, member.span, node=member.name, peer=node.name, hint=hint)
 
 
 def _check_names(retiring: list[NodeDraft], drafts: list[NodeDraft], problems: Problems) -> None:
@@ -258,19 +266,17 @@ def _check_names(retiring: list[NodeDraft], drafts: list[NodeDraft], problems: P
 
     Names must be unique, because messages, passwords and connections all identify a node by its name.
     """
-    staying = index_drafts(drafts)
+    staying_index = index_drafts(drafts)
     first_by_name: dict[str, NodeDraft] = {}
     for member in retiring:
-        draft = find_draft(member.name, staying)
+        staying_node = find_draft(member.name, staying_index)
         first = first_by_name.setdefault(member.name, member)
-        if draft is not None and draft.endpoint != member.endpoint:
-            where = f"already used under 'nodes', on line {draft.span.line}"
-        elif first is member:
-            continue
-        elif _is_same_member(member, first):
-            continue  # already reported as listed twice
-        else:
+        if staying_node is not None and staying_node.endpoint != member.endpoint:
+            where = f"already used under 'nodes', on line {staying_node.span.line}"
+        elif first is not member and not _is_same_member(member, first):
             where = f"used twice, first on line {first.span.line}"
+        else:
+            continue  # the name is unique, or the member has already been reported as listed twice
         message = f"the name {excerpt(member.name)} is {where}"
         problems.add("topology-duplicate-name", message, member.span.at("name"), node=member.name)
 

@@ -74,29 +74,27 @@ class _Reader:
             return INVALID
         if isinstance(value, dict) and spec.section is not None:
             return self._read_section(spec, value, span, path)
-        reason = ""
-        option_reason = None
         # Reject a list of nodes or members that has more than MAX_NODES entries. Do not read the entries.
         is_long_list = isinstance(value, list) and len(value) > MAX_NODES
         has_too_many_nodes = is_long_list and spec in (NODES, MEMBERS)
-        if _has_type(value, spec.schema) and not has_too_many_nodes:
-            inner = self._read_entries(spec, value, span, path)
-            if inner is INVALID:
-                return INVALID
-            try:
-                parsed = spec.convert(inner) if spec.convert else inner
-            except ValueError as error:
-                reason = str(error)
-                if isinstance(error, AddressError):
-                    option_reason = error.option_message
-            else:
-                if _is_within_limits(value, spec.schema):
-                    if isinstance(parsed, Path):
-                        return self._directory / parsed
-                    return parsed
-        violation = Violation(
-            path=path, span=span, value=value, spec=spec, reason=reason, option_reason=option_reason
-        )
+        if not _has_type(value, spec.schema) or has_too_many_nodes:
+            return self._reject(Violation(path, span, value, spec))
+        with_converted_entries = self._read_entries(spec, value, span, path)
+        if with_converted_entries is INVALID:
+            return INVALID
+        try:
+            converted = spec.convert(with_converted_entries) if spec.convert else with_converted_entries
+        except ValueError as error:
+            option_reason = error.option_message if isinstance(error, AddressError) else None
+            return self._reject(Violation(path, span, value, spec, str(error), option_reason))
+        if not _is_within_limits(value, spec.schema):  # the limits apply to the value as it was written
+            return self._reject(Violation(path, span, value, spec))
+        if isinstance(converted, Path):
+            return self._directory / converted
+        return converted
+
+    def _reject(self, violation: Violation) -> object:
+        """Record a violation, and return INVALID."""
         self.violations.append(violation)
         return INVALID
 

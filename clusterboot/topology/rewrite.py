@@ -88,15 +88,11 @@ def rewrite_hint(path: KeyPath, values: Any, span: Span) -> str | None:
     `path` leads to the part to translate. `values` and `span` are those of the whole file. Returns None if it
     is unclear what the user meant.
     """
-    value = values
-    if path and path[0] not in values:
-        # The expected key is missing, so look for the nodes in the file's other lists. They may be under a
-        # key such as 'servers', which is never a list in our format.
-        lists = {key: nodes for key, nodes in values.items() if isinstance(nodes, list)}
-        lists.pop("retire", None)  # these members are not nodes
-        is_by_role = all(key in _ROLES for key in lists)
-        value = lists if is_by_role else list(lists.values())
+    is_key_missing = bool(path) and path[0] not in values
+    if is_key_missing:
+        value = _other_lists(values)
     else:
+        value = values
         for step in path:
             value = value[step]
         is_top_level_key = len(path) == 1
@@ -116,6 +112,17 @@ def rewrite_hint(path: KeyPath, values: Any, span: Span) -> str | None:
     if is_in_brackets or len(nodes) == 1:
         return f"{assumption}{head} {', '.join(nodes)}"
     return assumption + head + "".join(f"\n- {node}" for node in nodes)
+
+
+def _other_lists(values: Mapping[str, Any]) -> Any:
+    """Return the top-level lists that may contain nodes. Keep their keys only if all of the keys are roles.
+
+    The nodes may be under a key such as 'servers', which is never a list in our format.
+    """
+    lists = {key: nodes for key, nodes in values.items() if isinstance(nodes, list)}
+    lists.pop("retire", None)  # these members are not nodes
+    is_by_role = all(key in _ROLES for key in lists)
+    return lists if is_by_role else list(lists.values())
 
 
 def rewrite_nodes(value: Any) -> tuple[list[str], str]:
@@ -269,23 +276,26 @@ def _nodes_by_key(keys: dict[str, Any]) -> Iterator[Entry]:
         yield from _nodes_in_item(key, keys[key], node_keys)
 
 
-def _nodes_in_item(key: str, value: Any, keys: dict[str, Any]) -> Iterator[Entry]:
-    """Yield the nodes of `key: value`, where the key is an address, a host or a name."""
+def _nodes_in_item(key: str, value: Any, node_keys: dict[str, Any]) -> Iterator[Entry]:
+    """Yield the nodes of `key: value`, where the key is an address, a host or a name.
+
+    `node_keys` are the keys next to this item, such as 'zone'. They apply to all of its nodes.
+    """
     if isinstance(value, dict):
         inner_keys = dict(translate_node_key(name, value="") for name in value)  # only the keys matter
         if "host" in inner_keys:
-            yield from _nodes_in_mapping({"name": key, **value, **keys})
+            yield from _nodes_in_mapping({"name": key, **value, **node_keys})
         else:
-            yield from _nodes_in_mapping({"host": key, **value, **keys})
+            yield from _nodes_in_mapping({"host": key, **value, **node_keys})
     elif words := re.fullmatch(r"(\S+?),?\s+(\w+)", key):  # - 10.0.0.1:7001 role: primary
         address, inner_key = words.groups()
-        yield from _nodes_in_mapping({"host": address, inner_key: value, **keys})
+        yield from _nodes_in_mapping({"host": address, inner_key: value, **node_keys})
     elif value is EMPTY:
-        yield from _nodes_in_mapping({"host": key, **keys})
+        yield from _nodes_in_mapping({"host": key, **node_keys})
     elif isinstance(value, list) or re.fullmatch(r"[\d\s,-]+", str(value)):  # - 10.0.0.1: 7001-7006
-        yield from _nodes_in_mapping({"host": key, "port": value, **keys})
+        yield from _nodes_in_mapping({"host": key, "port": value, **node_keys})
     else:
-        yield from _nodes_in_mapping({"name": key, "host": value, **keys})
+        yield from _nodes_in_mapping({"name": key, "host": value, **node_keys})
 
 
 def _short_form(host: str, port: Any) -> str:

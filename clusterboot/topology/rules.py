@@ -34,7 +34,8 @@ def resolve_nodes(
     find = partial(_find_node, index, retiring_index, problems)
     _check_roles(drafts, find, problems)
     if problems:
-        primaries = 0  # skip the checks of the counts, because the earlier problems could distort the counts
+        # Skip the checks of the counts, because the earlier problems could distort the counts.
+        primaries = 0  # unused, because the checks that need it run only if there are no problems
     elif topology.primaries is None:
         primaries = _check_counts(drafts, topology, span, problems)
     else:
@@ -47,7 +48,7 @@ def resolve_nodes(
     _check_overlaps(drafts, problems)
     if not problems and topology.slots == "auto":
         _check_coverage(drafts, primaries, problems)
-        if not problems:
+        if not problems:  # `_check_coverage` may have added one
             _check_weights(drafts, primaries, topology, problems)
     _warn_of_slot_pairs(drafts, problems)
     _warn_of_loopback(drafts, problems)
@@ -96,23 +97,23 @@ def _check_roles(drafts: list[NodeDraft], find: FindNode, problems: Problems) ->
         if draft in cyclic:
             continue
         draft.replica_of = primary.name
-        place = draft.span.at("replica_of")
-        hint = None
         cycle = _cycle_from(draft, primary_of)
+        if not cycle and primary.role != "replica":
+            primary.role = "primary"
+            continue
+        hint = None
         if cycle:
             cyclic |= cycle.keys()
             names = join_few([excerpt(node.name) for node in cycle])
             message = f"{names} are replicas of each other; one of them must be a primary"
-        elif primary.role == "replica":
+        else:
             upstream = primary_of.get(primary)
             of_upstream = f" of {excerpt(upstream.name)}" if upstream else ""
             name = excerpt(primary.name)
             message = f"{name} is itself a replica{of_upstream}, but replica_of must name a primary"
             if upstream and upstream not in primary_of:  # `upstream` does not follow another node in turn
                 hint = f"set replica_of: {upstream.name}"
-        else:
-            primary.role = "primary"
-            continue
+        place = draft.span.at("replica_of")
         problems.add("topology-replica-of", message, place, node=draft.name, peer=primary.name, hint=hint)
 
 
@@ -207,22 +208,22 @@ def _check_counts(drafts: list[NodeDraft], topology: Topology, span: Span, probl
     max_replicas = total - primaries
     layout = f"{count_of(primaries, 'primary', 'primaries')} and {count_of(max_replicas, 'replica')}"
     rule = f"replicas: {topology.replicas} turns {count_of(total, 'node')} into {layout}"
-    message = ""  # stays empty if the numbers fit
-    hint: str | None = "remove 'replicas' so that every node that is not a replica becomes a primary"
+    place = span.at("replicas")
+    per_primary_hint = _per_primary_hint(replicas=topology.replicas, nodes=total)
+    hint = "remove 'replicas' so that every node that is not a replica becomes a primary"
     if primaries == 0:
         needed = 1 + topology.replicas
         message = f"replicas: {topology.replicas} needs at least {needed} nodes, but the file lists {total}"
-        hint = None
+        problems.add("topology-replicas", message, place, hint=per_primary_hint)
     elif explicit_primaries > primaries:
         primaries_text = count_of(explicit_primaries, "primary", "primaries")
         message = f"{rule}, but role, slots or replica_of define {primaries_text}"
+        problems.add("topology-replicas", message, place, hint=per_primary_hint or hint)
     elif explicit_replicas > max_replicas:
         message = f"{rule}, but role or replica_of define {count_of(explicit_replicas, 'replica')}"
-    per_primary_hint = _per_primary_hint(replicas=topology.replicas, nodes=total)
-    if message:
-        problems.add("topology-replicas", message, span.at("replicas"), hint=per_primary_hint or hint)
+        problems.add("topology-replicas", message, place, hint=per_primary_hint or hint)
     elif per_primary_hint:
-        problems.warn("topology-replicas", rule, span.at("replicas"), node=None, hint=per_primary_hint)
+        problems.warn("topology-replicas", rule, place, node=None, hint=per_primary_hint)
     return primaries
 
 
@@ -261,9 +262,10 @@ def _check_primaries(
         return 0
     slotless = len([draft for draft in drafts if draft.slots == NO_SLOTS])
     roles = [draft.role for draft in drafts]
-    replicas = roles.count("replica")
+    explicit_replicas = roles.count("replica")
+    # `least` and `most` are the limits that the nodes' roles put on `wanted`.
     least = roles.count("primary") - slotless
-    most = len(drafts) - replicas - slotless
+    most = len(drafts) - explicit_replicas - slotless
     left_for_replicas = len(drafts) - wanted - slotless
     if wanted < least:
         defined = f"role, slots or replica_of define {least} primaries with slots"
@@ -273,9 +275,9 @@ def _check_primaries(
     elif wanted > most:
         nodes_text = f"only {count_of(most, 'node')}" if most else "no node"
         message = f"'primaries' is {wanted}, but {nodes_text} can own slots"
-        message += _not_counted_clause(replicas=replicas, slotless=slotless, has_retiring=has_retiring)
+        message += _not_counted_clause(explicit_replicas, slotless, has_retiring)
         hint = "add nodes"
-        if replicas:
+        if explicit_replicas:
             hint += ", or remove role and replica_of from some replicas"
         if most:
             hint = f"set primaries: {most}, or {hint}"
@@ -332,16 +334,16 @@ def _check_overlaps(drafts: list[NodeDraft], problems: Problems) -> None:
 
 def _check_coverage(drafts: list[NodeDraft], primaries: int, problems: Problems) -> None:
     """Check that some primary can take the unassigned slots, and that no primary is left without a slot."""
-    given = [draft for draft in drafts if draft.slots is not None]
-    if not given:
+    with_own_slots = [draft for draft in drafts if draft.slots is not None]  # including slots: none
+    if not with_own_slots:
         return
     free = _free_slots(drafts)
-    taker_count = primaries - len(given)  # the primaries that share the free slots
-    place = given[-1].span.at("slots")
+    taker_count = primaries - len(with_own_slots)  # the primaries that share the free slots
+    place = with_own_slots[-1].span.at("slots")
     if free and taker_count == 0:
         message = f"no primary is left for slots {free.summary}, because every primary has its own 'slots'"
         hint = "assign these slots to a primary, or remove 'slots' from one primary"
-        for draft in given:
+        for draft in with_own_slots:
             if range_hint := _slot_range_hint(draft):
                 hint = range_hint
                 break

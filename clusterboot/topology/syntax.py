@@ -157,25 +157,25 @@ def _explain_unclosed(text: str, opened: yaml.Mark, context: str) -> _Reason:
 
 def _explain_line(text: str, mark: yaml.Mark, opened: yaml.Mark | None, problem: str) -> _Reason:
     """Return the most likely cause of the parser's failure at `mark`."""
-    lines = text.splitlines()
+    rows = text.splitlines()
     place = span_of_mark(mark)
-    line = lines[mark.line] if mark.line < len(lines) else ""
-    before_mark = line[: mark.column]
-    from_mark = line[mark.column :]
-    through_mark = line[: mark.column + 1]
+    row = rows[mark.line] if mark.line < len(rows) else ""
+    before_mark = row[: mark.column]
+    from_mark = row[mark.column :]
+    through_mark = row[: mark.column + 1]
     if re.match(r" *\t|.*\t$", through_mark):  # a tab in the indentation, or at the mark
         return "found a tab, but YAML can only be indented with spaces", place, "replace the tab with spaces"
     if "mapping values" in problem:
         typo = _overindent_typo(text, line=mark.line, column=mark.column)
         if typo:
             return typo
-    keys_in_line = re.fullmatch(_KEYS_IN_LINE, line)
-    if keys_in_line and is_showable(line):
+    keys_in_line = re.fullmatch(_KEYS_IN_LINE, row)
+    if keys_in_line and is_showable(row):
         dash, keys = keys_in_line.groups()
         in_braces = "{" + keys + "}"
         return "several keys on one line must be inside braces", place, f"change it to {dash}{in_braces}"
     if "expected ':'" in problem and opened:
-        node = re.fullmatch(_BARE_ADDRESS, lines[opened.line])
+        node = re.fullmatch(_BARE_ADDRESS, rows[opened.line])
         if node:
             return "a '- ' is missing before this node", span_of_mark(opened), f"change it to - {node[1]}"
     if "<document start>" in problem:
@@ -252,10 +252,10 @@ def find_foreign_format(text: str, lines: Iterable[int], *, parsed: bool) -> Typ
         # Report the first line in the file that matches this pattern, even if the parser accepted that line.
         for number, row in enumerate(rows, 1):
             if match := re.match(pattern, row):
-                # A pattern's group, if it has one, marks the foreign text.
+                # A pattern's outermost group, if it has one, marks the foreign text.
                 start = match.start(match.lastindex) if match.lastindex else match.start()
                 span = Span(line=number, column=start + 1)
-                return Typo(message, span, hint=match.expand(hint))
+                return Typo(message, span, hint=match.expand(hint))  # a hint may refer to a group
     return _split_address_typo(text, suspects)
 
 
