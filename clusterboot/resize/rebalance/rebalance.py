@@ -176,11 +176,11 @@ class Rebalance(NoRebalance):
         self._retired_servers.check_command()
         if _takeover_steps(goal):
             return self._take_over
-        if self._begun and goal.stages:
-            detaches = _detach_steps(goal.stages[0])
+        if self._begun:
+            detaches = _detach_steps(goal.stages[0]) if goal.stages else []
             if any(was_interrupted(step, goal.views) for step in detaches):
                 return self._run_stage
-        if not self._begun and self.has_work(goal):
+        elif self.has_work(goal):
             joining_with_keys = open_slots.lone_nodes_with_keys(goal.views)
             self._mover.merge.nodes |= joining_with_keys
             if not joining_with_keys and not needs_sync_first(goal):
@@ -196,8 +196,8 @@ class Rebalance(NoRebalance):
         In that case, `begin` counts the keys in the background.
         """
         assigns_slots = any(isinstance(step, AddSlots) for step in goal.plan.steps)
-        can_count_later = goal.plan.meets and not assigns_slots
-        if self._run.dry_run or not can_count_later:
+        must_count_now = self._run.dry_run or assigns_slots or not goal.plan.meets
+        if must_count_now:
             primaries_except_copies = (view for view in goal.views.primaries if not view.copy_of)
             self._unserved = await count_unserved_keys(self._run.fleet, primaries_except_copies)
         return self._unserved or {}
@@ -239,9 +239,9 @@ class Rebalance(NoRebalance):
             receiving = _receiving_nodes(moves, goal, run.topology.leaving)
             raise_problems(await failed_save_refusals(run.fleet, receiving))
             detaches = _detach_steps(chain(*goal.stages))
-            emptied = {step.node: without_keys(goal.views[step.node]) for step in detaches}
-            views = goal.views.with_views(emptied)
-            self.planned_moves = await measure_moves(run.fleet, moves, views, self.contents)
+            detached = {step.node: without_keys(goal.views[step.node]) for step in detaches}
+            views_after_detach = goal.views.with_views(detached)
+            self.planned_moves = await measure_moves(run.fleet, moves, views_after_detach, self.contents)
         if goal.stages:
             await check_new_owners(run, forecast_for(run, goal).steps, goal.views)
         return goal
@@ -254,22 +254,23 @@ class Rebalance(NoRebalance):
         and know no unlisted nodes.
         """
         run = self._run
-        views = run.views
-        listed = run.members.listed
         if run.dry_run:
             return
+        views = run.views
+        listed = run.members.listed
         away = set(listed.names) - views.keys()
-        reachable_nodes = tuple(node for node in listed.nodes if node.name in views)
-        reachable = listed._replace(nodes=reachable_nodes)
         away_ids = away_node_ids(listed, views, away, ip_of=run.fleet.ip)
-        groups = connected_groups(views, connected=False)  # nodes that list each other, even without a link
+        # With `connected=False`, nodes that list each other form a group even if they have no link.
+        groups = connected_groups(views, connected=False)
         is_one_cluster = len(groups) == 1 and know_only_members(views, away_ids)
         has_open_slots = any(view.me.has_open_slots for view in views.primaries)
+        if not is_one_cluster or not has_open_slots:
+            return
         successors = (view for view in views.primaries if view.me.importing and was_promoted(view))
         if any(claims_abandoned_imports(view) for view in successors):
             return  # leave the slots open: the target that a successor replaced may be unreachable
-        if not is_one_cluster or not has_open_slots:
-            return
+        reachable_nodes = tuple(node for node in listed.nodes if node.name in views)
+        reachable = listed._replace(nodes=reachable_nodes)
         if preflight.node_refusals(reachable, views, away_ids.values()):
             return
         with suppress(ClusterbootError):  # an error here must not hide that some members are unreachable
@@ -292,12 +293,12 @@ class Rebalance(NoRebalance):
             goal = await poll_goal(run)
         goal = await self.measure(goal)
         run.boost.adopt_lowered(goal.views)
-        unserved_keys = None if waited else self._unserved  # the other run may have changed the counts
-        if unserved_keys is None:
+        if waited or self._unserved is None:  # after a wait, the other run may have changed the counts
             self._unserved_task = asyncio.ensure_future(self._count_unserved_later(goal.views))
             run.exit_stack.callback(self._unserved_task.cancel)
-            unserved_keys = {}  # with None, `_settle` would count them right now
-        goal = await self._settle(goal, unserved_keys)
+            goal = await self._settle(goal, unserved_keys={})  # with None, it would count them right now
+        else:
+            goal = await self._settle(goal, self._unserved)
         knowing_only_themselves = (name for name, view in goal.views.items() if len(view.peers) == 1)
         self._mover.joined = frozenset(knowing_only_themselves)
         return goal
@@ -399,11 +400,7 @@ class Rebalance(NoRebalance):
             try:
                 await self._run_steps(stage, goal.views)
             finally:
-                moved = self._mover.moved.slots - moved_before
-                self.unfinished = unfinished_problem(goal.stages, moved)
-                is_last_stage = len(goal.stages) == 1
-                has_moved_its_slots = moved > 0 and moved == slot_count(stage)
-                self.all_moved = is_last_stage and has_moved_its_slots
+                self._record_remaining_work(goal.stages, moved=self._mover.moved.slots - moved_before)
         except Refused as refused:
             causes = await self._refusal_causes(refused, goal.views)
             raise error_from(causes) from refused
@@ -427,6 +424,13 @@ class Rebalance(NoRebalance):
         if unsettled:
             return await self._settle(goal)
         return goal
+
+    def _record_remaining_work(self, stages: Sequence[Sequence[Step]], moved: int) -> None:
+        """Record what is left if the run ends here. The first of `stages` has moved `moved` slots."""
+        self.unfinished = unfinished_problem(stages, moved)
+        is_last_stage = len(stages) == 1
+        is_stage_moved = moved > 0 and moved == slot_count(stages[0])
+        self.all_moved = is_last_stage and is_stage_moved
 
     async def _refusal_causes(self, refused: Refused, views: Views) -> Sequence[Problem]:
         """Return the problems that best explain why a stage was refused."""
@@ -485,12 +489,7 @@ class Rebalance(NoRebalance):
             await copy_functions(run.fleet, views[source], views[target])
         # A primary that loses its last slot would start replicating the node that got that slot, and so would
         # its replicas. To prevent that, turn off replica migration on these nodes during the move.
-        outgoing = group_pairs((step.node, step.slots) for step in steps)
-        emptied = []
-        for name, slots in outgoing.items():
-            kept_slots = views[name].me.slots - union(slots)
-            if not kept_slots:
-                emptied.append(name)
+        emptied = _emptied_sources(steps, views)
         emptied_ids = {views[name].id for name in emptied}
         replicas = [name for name, view in views.items() if view.me.primary_id in emptied_ids]
         pinned = emptied + replicas
@@ -511,6 +510,17 @@ class Rebalance(NoRebalance):
 def _identities(views: Views) -> dict[str, object]:
     """Return each node's run ID, primary and ID. A change shows a restart, a failover or a moved replica."""
     return {name: (view.run_id, view.me.primary_id, view.id) for name, view in views.items()}
+
+
+def _emptied_sources(moves: Iterable[MoveSlots], views: Views) -> list[str]:
+    """Return the primaries that give away all their slots in `moves`."""
+    outgoing = group_pairs((step.node, step.slots) for step in moves)
+    emptied = []
+    for name, slots in outgoing.items():
+        kept_slots = views[name].me.slots - union(slots)
+        if not kept_slots:
+            emptied.append(name)
+    return emptied
 
 
 def _receiving_nodes(moves: Iterable[MoveSlots], goal: Goal, leaving: Container[str]) -> list[View]:

@@ -77,28 +77,13 @@ async def retire(run: Run, servers: RetiredServers, steps: Iterable[Step]) -> tu
         look = await _look_and_check(fleet, staying, leavers)
     has_valkey = any(view.kind == "valkey" for view in look.views.values())
     quiet_seconds = _QUIET_SECONDS if has_valkey else 0.0
-    start = now()
+    start = now()  # `_RETIRE_SECONDS` count from here, and start over once servers are emptied and stopped
     quiet_since = start
     # `_reset` adds each node that it resets to `disks`. The files of these nodes have yet to be emptied.
     disks: dict[str, Persistence] = {}
     while True:
-        reason: str | None  # why the nodes do not count as gone, or None if they do
-        if look.away:
-            first_problem = next(iter(look.away.values()))
-            reason = first_problem.message
-        else:
-            reason = _remaining_link(staying, current_ids, names_by_id, look.views)
-        if reason is None and disks:
-            # Stop the servers now, without waiting for `quiet_seconds`. Clients fail until the servers stop.
-            await servers.empty_and_stop(disks)
-            current_ids = {name: current_ids[name] for name in current_ids if name not in run.members.away}
-            disks = {}
-            start = now()
-        elif reason is None:
-            if now() - quiet_since >= quiet_seconds:
-                break
-            await asyncio.sleep(POLL_SECONDS)
-        else:
+        reason = _why_not_gone(look, staying, leaving=current_ids, names_by_id=names_by_id)
+        if reason is not None:
             if now() - start >= _RETIRE_SECONDS:
                 elapsed = duration(_RETIRE_SECONDS)
                 message = f"{reason.removesuffix('.')}, {elapsed} after all nodes were told to forget the "
@@ -114,6 +99,16 @@ async def retire(run: Run, servers: RetiredServers, steps: Iterable[Step]) -> tu
             names_by_id |= {new_id: name for name, new_id in new_ids.items()}
             quiet_since = now()
             await asyncio.sleep(FAST_POLL_SECONDS if new_ids else POLL_SECONDS)
+        elif disks:
+            # Stop the servers now, without waiting for `quiet_seconds`. Clients fail until the servers stop.
+            await servers.empty_and_stop(disks)
+            current_ids = {name: current_ids[name] for name in current_ids if name not in run.members.away}
+            disks = {}
+            start = now()
+        elif now() - quiet_since >= quiet_seconds:
+            break
+        else:
+            await asyncio.sleep(POLL_SECONDS)
         look = await look_at(fleet, (*staying, *current_ids))
     return tuple(leaver.name for leaver in leavers)
 
@@ -138,9 +133,9 @@ def _split_members(run: Run, steps: Iterable[Step]) -> tuple[list[Leaver], list[
     """Return the members that `steps` remove, and the names of the other members, which may retire later."""
     ids = {step.id for step in steps if isinstance(step, Forget | Reset)}
     leavers = [leaver for leaver in run.members.leaving.leavers if leaver.id in ids]
+    leaver_names = {leaver.name for leaver in leavers}
+    staying = [name for name in run.names if name not in leaver_names]
     not_running = [leaver for leaver in leavers if leaver.node is None]
-    names = {leaver.name for leaver in leavers}
-    staying = [name for name in run.names if name not in names]
     leavers_running_first = _running_leavers(leavers) + not_running
     return leavers_running_first, staying
 
@@ -156,10 +151,10 @@ async def _look_and_check(fleet: Asker, staying: Sequence[str], leavers: Sequenc
     staying_views = look.views.only(staying)
     replicas_with_keys = [view for view in look.views.values() if view.me.is_replica and view.key_count]
     unsynced_names = {view.name for view in replicas_with_keys if not view.in_sync}
-    unsynced = look.views.only(unsynced_names - staying_views.keys())
-    if unsynced:
-        losing = await nodes_losing_keys(fleet, staying_views, unsynced)
-        problems = list(merged_cluster_problems(staying_views, unsynced, losing))
+    unsynced_leavers = look.views.only(unsynced_names - staying_views.keys())
+    if unsynced_leavers:
+        losing = await nodes_losing_keys(fleet, staying_views, unsynced_leavers)
+        problems = list(merged_cluster_problems(staying_views, unsynced_leavers, losing))
         if problems:
             raise Refused(*problems)
     return look
@@ -211,10 +206,14 @@ def _is_alone(view: View) -> bool:
     return knows_only_itself and not view.me.slots
 
 
-def _remaining_link(
-    staying: Sequence[str], leaving: Iterable[str], names_by_id: Mapping[str, str], views: Views
+def _why_not_gone(
+    look: Look, staying: Sequence[str], leaving: Iterable[str], names_by_id: Mapping[str, str]
 ) -> str | None:
-    """Describe how a retiring node is still connected to the cluster, or return None if none is."""
+    """Return why the retiring nodes do not count as gone yet, or None if they do."""
+    if look.away:
+        first_problem = next(iter(look.away.values()))
+        return first_problem.message
+    views = look.views
     for member in staying:
         for peer in views[member].peers:
             if peer.id in names_by_id:
@@ -268,13 +267,13 @@ async def _reset(
         current_id = await _ask_or_none(fleet, name, _MYID)
         if current_id != ids[name]:
             return
-        first_disk = disks.setdefault(name, disk)
+        disk_before_first_reset = disks.setdefault(name, disk)
         # Disconnect the clients and delete the functions. The functions must go because clusterboot would
         # refuse to add a node with old functions to a cluster. If the ACL user is not allowed to run these
         # commands, the functions stay, and clients have to notice the reset on their own.
         await _ask_or_none(fleet, name, _KILL_CLIENTS, write_disks.FLUSH_FUNCTIONS)
         step = Reset(node=name, id=ids[name])
-        await actor.send([step], views, then=write_disks.commands_after_reset(first_disk))
+        await actor.send([step], views, then=write_disks.commands_after_reset(disk_before_first_reset))
         new_id = await _ask_or_none(fleet, name, _MYID)
         if new_id is not None and new_id != ids[name]:
             new_ids[name] = str(new_id)

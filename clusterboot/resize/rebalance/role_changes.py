@@ -66,29 +66,32 @@ async def fail_over(
     Raises NodeFailed if the replica is not in sync, rejects the command, or has not taken over after two
     attempts.
     """
-    seconds, reason = await _failover_delay(fleet, step, views[step.node])
-    end = now() + seconds
+    replica = views[step.node]
+    delay, reason = await _failover_delay(fleet, step, replica)
+    end = now() + delay
     while now() < end:
-        report_waiting(f"waiting {duration(seconds)} {reason}")
+        report_waiting(f"waiting {duration(delay)} {reason}")
         await asyncio.sleep(1.0)
+    attempt_seconds = _failover_timeout(replica)
     for _ in range(_FAILOVER_ATTEMPTS):
-        await _wait_until_fit(fleet, step, views[step.node], report_waiting)
+        await _wait_until_fit(fleet, step, replica, report_waiting)
         rejected = await actor.send([step], views)
         if rejected:
             raise NodeFailed(actor.rejections[step])
         if step.node in actor.unreachable:
             raise NodeFailed(actor.unreachable[step.node])
-        failover_seconds = _failover_timeout(views[step.node])
-        still_replica = await poll_while(lambda: _is_replica(fleet, step.node), failover_seconds)
-        if not still_replica:
-            node_timeout = max(view.node_timeout for view in views.values())
-            # Roles spread through pings, and a node pings every other node within half the node timeout.
-            agree_seconds = 2 * node_timeout + _STALL_SECONDS
-            await _wait_or_fail(lambda: _disagreement(fleet, views, step), step, agree_seconds)
-            return
-    tries = f"{_FAILOVER_ATTEMPTS} attempts of {duration(_failover_timeout(views[step.node]))}"
+        still_replica = await poll_while(lambda: _is_replica(fleet, step.node), attempt_seconds)
+        if still_replica:
+            continue  # the servers have aborted this attempt
+        node_timeout = max(view.node_timeout for view in views.values())
+        # Roles spread through pings. A node pings every other node within half the node timeout, so two node
+        # timeouts cover several rounds. The old primary then has to sync.
+        agree_seconds = 2 * node_timeout + _STALL_SECONDS
+        await _wait_or_fail(lambda: _disagreement(fleet, views, step), step, agree_seconds)
+        return
+    tries = f"{_FAILOVER_ATTEMPTS} attempts of {duration(attempt_seconds)}"
     message = f"{step.node} did not take over from {step.peer} in {tries}: the servers aborted the failover."
-    hint = f"{_retry_hint(views[step.node], scope='shard')}. If it fails again, check both nodes' logs and "
+    hint = f"{_retry_hint(replica, scope='shard')}. If it fails again, check both nodes' logs and "
     hint += "bus ports"
     raise NodeFailed.of("failover-dropped", message, node=step.node, hint=hint)
 
@@ -207,11 +210,11 @@ async def _is_replica(fleet: Asker, name: str) -> bool:
     return fields.get("role") != "master"
 
 
-async def _disagreement(fleet: Asker, views: Views, step: Failover) -> str | None:
+async def _disagreement(fleet: Asker, views_before: Views, step: Failover) -> str | None:
     """Return None once all nodes see the failover and the old primary is in sync, or else the reason."""
-    new_id = views[step.node].id
-    old_id = views[step.peer].id
-    look = await look_at(fleet, views)
+    new_id = views_before[step.node].id
+    old_id = views_before[step.peer].id
+    look = await look_at(fleet, views_before)
     if look.away:
         problem = next(iter(look.away.values()))
         return problem.message.removesuffix(".")
@@ -219,7 +222,7 @@ async def _disagreement(fleet: Asker, views: Views, step: Failover) -> str | Non
         # The replica won with the votes from an earlier election, which `_election_delay` could not detect.
         message = f"{step.node} took over from {step.peer} without a new vote, so the other nodes gave the "
         message += "slots back."
-        hint = _retry_hint(views[step.node], scope="replica")
+        hint = _retry_hint(views_before[step.node], scope="replica")
         raise NodeFailed.of("failover-undone", message, node=step.node, hint=hint)
     for name, view in look.views.items():
         new = view.line_for(new_id)
@@ -309,14 +312,14 @@ def _possible_migrants(steps: Sequence[Replicate], views: Views) -> list[str]:
 
 
 def needs_sync_first(goal: Goal) -> bool:
-    """Whether a move cannot be checked yet, because one of its nodes is a replica that answers MASTERDOWN."""
+    """Whether a move cannot be checked yet, because one of its nodes is a replica that answers MASTERDOWN.
+
+    If any slots need settling, that comes first, so the result is False.
+    """
     views = goal.views
-    for stage in goal.stages:
-        moves = [step for step in stage if isinstance(step, MoveSlots)]
-        for step in moves:
-            if rejects_reads(views[step.node]) or rejects_reads(views[step.peer]):
-                return not needs_settling(views)
-    return False
+    moves = (step for stage in goal.stages for step in stage if isinstance(step, MoveSlots))
+    is_blocked = any(rejects_reads(views[step.node]) or rejects_reads(views[step.peer]) for step in moves)
+    return is_blocked and not needs_settling(views)
 
 
 async def send_or_fail(
@@ -333,13 +336,13 @@ async def send_or_fail(
     pending = set(steps)
 
     async def send_pending() -> set[CommandStep]:
-        """Send the steps that no node has accepted yet, and return those that were refused."""
+        """Send the steps that no node has accepted yet, and return those that were rejected."""
         nonlocal pending
         pending = await actor.send([step for step in steps if step in pending], views, then=then)
         return pending
 
-    refused = await poll_while(send_pending, seconds)
-    problems = [actor.rejections[step] for step in refused]
+    rejected = await poll_while(send_pending, seconds)
+    problems = [actor.rejections[step] for step in rejected]
     problems += [actor.unreachable[step.node] for step in steps if step.node in actor.unreachable]
     if problems:
         raise NodeFailed(*problems)
@@ -435,7 +438,8 @@ async def _sync_state(fleet: Asker, step: Replicate, primary: View) -> tuple[str
         primary_id = words[3] if len(words) > 3 else None
         if primary_id != primary.id:
             return f"it does not follow {step.primary}", "elsewhere", [0]
-    if fields.get("master_link_status") == "up" and not isinstance(nodes, Rejected):
+    is_primary_confirmed = not isinstance(nodes, Rejected)  # an error reply has no line to check above
+    if is_primary_confirmed and fields.get("master_link_status") == "up":
         return None, "done", []
     # A replica gets no data while its primary saves, so the primary's save counts as progress too. In the
     # stage "waiting", that save is not the sync's own, but an earlier save that the sync has to wait for.

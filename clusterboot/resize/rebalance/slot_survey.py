@@ -63,8 +63,8 @@ async def read_contents(fleet: Asker, owners: Sequence[View], by: Balance) -> Sl
     Raises NodeFailed.
     """
     nodes = await asyncio.gather(*(_sample_node(fleet, view) for view in owners))
-    overhead = _min_overhead(nodes)
-    inaccurate = [node for node in nodes if node.is_inaccurate(overhead)]
+    sampled_overhead = _min_overhead(nodes)
+    inaccurate = [node for node in nodes if node.is_inaccurate(sampled_overhead)]
     await asyncio.gather(*(_measure_all_keys(fleet, node) for node in inaccurate))
     overhead = _min_overhead(nodes)  # compute it again, because some sizes may be more accurate now
     keys: Counter[int] = Counter()
@@ -142,7 +142,7 @@ async def describe_top_key(
                     biggest_key = key
                     biggest_size = size
             if contents.by != "memory" and biggest_key:
-                break  # any key will do
+                break  # any key will do, so skip the rest of this database
     is_big_part_of_slot = contents.by == "memory" and biggest_size > contents.memory[slot] / 10
     if is_big_part_of_slot:
         return f"its biggest key is {biggest_key[:_MAX_KEY_CHARS]!r} ({biggest_size / 1e6:,.1f} MB)"
@@ -175,7 +175,8 @@ class _NodeSizes:
     """The key counts and sizes of one node's slots.
 
     `keys` has the number of keys, by database and then by slot. `sizes` has the estimated bytes, by slot.
-    `used` is the total size of all keys according to INFO. It is 0 if the sizes are exact or INFO is denied.
+    `used` is the total size of all keys according to INFO. It is 0 if the sizes are exact, if no key was
+    measured, or if INFO is denied.
     """
 
     view: View
@@ -226,11 +227,10 @@ async def _sample_node(fleet: Asker, view: View) -> _NodeSizes:
     for database, counts in keys.items():
         sizes.update(await _estimate_sizes(fleet, view.name, database, counts))
     [info] = await fleet.ask(view.name, _INFO_MEMORY)
-    used = 0
-    if sizes:
-        fields, _ = parse_info(info)
-        used = data_size(fields)
-    return _NodeSizes(view=view, keys=keys, sizes=sizes, used=used)
+    if not sizes:  # no key was measured, so there is nothing to compare with the total
+        return _NodeSizes(view=view, keys=keys, sizes=sizes, used=0)
+    fields, _ = parse_info(info)
+    return _NodeSizes(view=view, keys=keys, sizes=sizes, used=data_size(fields))
 
 
 async def _measure_all_keys(fleet: Asker, node: _NodeSizes) -> None:
@@ -249,9 +249,9 @@ async def _estimate_sizes(
     note_progress = progress_counter("sample", name, database)
     for slots in batches(list(counts), _MAX_SLOTS):
         commands = getkeys_commands(slots, _SAMPLE_KEYS)
-        lists = await ask_in_db(fleet, name, database, *commands, pacing=Pacing(commands=_PIPELINE_DEPTH))
+        replies = await ask_in_db(fleet, name, database, *commands, pacing=Pacing(commands=_PIPELINE_DEPTH))
         listed: list[tuple[int, str]] = []
-        for slot, reply in zip(slots, lists, strict=True):
+        for slot, reply in zip(slots, replies, strict=True):
             listed += [(slot, key) for key in as_strings(reply)]
         for batch in batches(listed, _PIPELINE_DEPTH):
             key_names = (key for _, key in batch)

@@ -121,9 +121,7 @@ class RetiredServers:
         """
         run = self._run
         groups = self._due_groups()
-        due: list[str] = []
-        for group in groups:
-            due += group
+        due = list(chain(*groups))
         leavers = (leaver for leaver in run.members.leaving.leavers if leaver.name in disks)
         addresses = {leaver.name: leaver.node.address for leaver in leavers if leaver.node}
         for name in disks:
@@ -164,20 +162,20 @@ class RetiredServers:
             return [_in_use_problem(name) for name in in_use]
         run.report(Note(f"running the stop command for {join_few(names)}"))
         run.deadline.note_progress()
-        seconds = end_of_waiting(wait=inf, until=run.deadline.end) - now()  # nearly all the time left
+        command_seconds = end_of_waiting(wait=inf, until=run.deadline.end) - now()  # nearly all the time left
         argv = command.argv(self._nodes[names[0]])
-        status = await command.run(argv, seconds)
+        status = await command.run(argv, command_seconds)
         run.deadline.note_progress()
         exit_seconds = _EXIT_SECONDS if status == 0 else 0
-        until = end_of_waiting(wait=exit_seconds, until=run.deadline.end)
-        checks = [_why_not_stopped(run.fleet, look.views[name], until) for name in names]
+        exit_deadline = end_of_waiting(wait=exit_seconds, until=run.deadline.end)
+        checks = [_why_not_stopped(run.fleet, look.views[name], until=exit_deadline) for name in names]
         reasons = await asyncio.gather(*checks)
         problems = []
         for name, why_not_stopped in zip(names, reasons, strict=True):
             if why_not_stopped is None:
                 self._stopped.add(name)
             if why_not_stopped or status != 0:
-                problems.append(_stop_problem(name, why_not_stopped, status, seconds))
+                problems.append(_stop_problem(name, why_not_stopped, status, command_seconds))
         return problems
 
 
@@ -216,9 +214,9 @@ async def _why_not_stopped(fleet: Asker, before: View, until: float) -> str | No
             down = False
         except NodeFailed as failed:
             down = failed.problems[0].cause in Cause.UNREACHABLE
-        if not down and now() >= until:
-            return "is still running"
         if not down:
+            if now() >= until:
+                return "is still running"
             down_since = None
         elif down_since is None:
             down_since = now()
@@ -240,11 +238,12 @@ def _stop_problem(name: str, why_not_stopped: str | None, status: int | None, se
     conjunction = "and" if have_both_failed else "but"
     server_state = why_not_stopped or "has stopped"
     message = f"the stop command for {name} {outcome}, {conjunction} the server {server_state}."
-    hint = f"stop the server now, because its clients get CLUSTERDOWN. Or {fix}, and rerun"
     if why_not_stopped == _RESTARTED:  # suggest no rerun: it would not recognize the restarted server
         hint = "stop its service or container now, because its clients get CLUSTERDOWN"
     elif why_not_stopped is None:
         hint = "see the command's output, and finish any other work of it by hand"
+    else:
+        hint = f"stop the server now, because its clients get CLUSTERDOWN. Or {fix}, and rerun"
     return node_problem("stop-failed", message, name, hint=hint)
 
 

@@ -62,7 +62,9 @@ class TakeoverStage:
         self._run = run
         self._topology = run.members.listed
         self._names = [node.name for node in self._topology.all_nodes]
-        self._gone: dict[str, str] = {}  # by ID, the name of each node that --take-over declares lost
+        # By ID, the name of each node that --take-over declares lost. In contrast, `_lost_primaries` returns
+        # the primaries whose slots are unserved, whether or not --take-over names them.
+        self._gone: dict[str, str] = {}
         self._last_look = Look(views=Views(), away={})
 
     async def goal(self) -> Goal | None:
@@ -74,8 +76,8 @@ class TakeoverStage:
         await self._look()
         if not self._last_look.views:
             raise NodeFailed(*self._last_look.away.values())
-        named = tuple(dict.fromkeys(run.request.take_over))  # without duplicates
-        for given in named:
+        arguments = tuple(dict.fromkeys(run.request.take_over))  # without duplicates
+        for given in arguments:
             name_by_id = self._find_node(given)
             if not name_by_id:
                 lost = [_address_or_id(primary) for primary in find_lost_primaries(self._last_look.views)]
@@ -97,7 +99,7 @@ class TakeoverStage:
                 self._publish_forecast(steps)
             return self._publish_goal(steps)
         if not self._lost_primaries():
-            shown = [given if given in self._names else mask_node(given) for given in named]
+            shown = [given if given in self._names else mask_node(given) for given in arguments]
             message = f"no takeover is needed for {join_few(shown)}: all slots are served."
             run.warn([warning("all-served", message, shown[0], hint="omit --take-over")])
         self._exclude_lost_nodes()
@@ -188,26 +190,26 @@ class TakeoverStage:
             knows_other_nodes = len(view.peers) > 1  # `peers` includes the node itself
             if knows_other_nodes or view.me.slots:
                 member_ids.add(view.id)
-        addresses = _addresses_by_id(views, member_ids)
+        addresses_by_id = _addresses_by_id(views, member_ids)
         nodes = [node for node in self._topology.all_nodes if given in (node.name, node.address)]
         wanted_addresses = self._addresses_of(nodes)
-        matching = []
-        for node_id, known_addresses in addresses.items():
+        matching_ids = []
+        for node_id, known_addresses in addresses_by_id.items():
             spellings = [str(Endpoint(host, port)) for host, port in known_addresses]
             shared_addresses = known_addresses & wanted_addresses
             if shared_addresses or given == node_id or given in spellings:
-                matching.append(node_id)
-        if nodes and not matching:
+                matching_ids.append(node_id)
+        if nodes and not matching_ids:
             # The node's address has changed, and the members still list the old one.
             ids = away_node_ids(self._topology, views, self._last_look.away, run.fleet.ip)
             old_id = ids.get(nodes[0].name)
-            if old_id in addresses:
-                matching.append(old_id)
-        gone = [node_id for node_id in matching if node_id not in views.name_by_id]
+            if old_id in addresses_by_id:
+                matching_ids.append(old_id)
         name = nodes[0].name if nodes else given
-        if gone:
-            return dict.fromkeys(gone, name)  # several IDs may have had this address
-        return {node_id: name for node_id in matching if node_id in member_ids}
+        absent_ids = [node_id for node_id in matching_ids if node_id not in views.name_by_id]
+        if absent_ids:
+            return dict.fromkeys(absent_ids, name)  # several IDs may have had this address
+        return {node_id: name for node_id in matching_ids if node_id in member_ids}
 
     async def _remaining_steps(self) -> list[TakeOver]:
         """Look again, and return the remaining takeovers. Raises Refused if a lost node may be running."""
@@ -229,10 +231,10 @@ class TakeoverStage:
                 silence=link_down_seconds(successor),
             )
             steps.append(step)
-        others = [_address_or_id(lost) for lost in self._lost_primaries() if lost.id not in self._gone]
+        undeclared = [_address_or_id(lost) for lost in self._lost_primaries() if lost.id not in self._gone]
         lacks_majority = any(not step.votes for step in steps)
-        if others and lacks_majority:
-            raise _others_missing_error(others)
+        if undeclared and lacks_majority:
+            raise _others_missing_error(undeclared)
         return steps
 
     async def _still_seen_error(self) -> Refused | None:
@@ -267,17 +269,17 @@ class TakeoverStage:
     async def promote_replicas(self, planned: Sequence[TakeOver]) -> None:
         """Run the planned takeovers, wait until all members agree, and continue without the lost nodes."""
         run = self._run
-        steps = planned
-        members = self._members()
+        members_before = self._members()
         run.set_goal(None)  # there is no verdict on the cluster until all members agree
-        commands = [(step.node, command_for(step, members)) for step in planned]
+        commands = [(step.node, command_for(step, members_before)) for step in planned]
         lacking = await missing_permissions(run.fleet, commands)
         if lacking:
             raise NodeFailed(*lacking)
         empty_replicas = self._empty_replicas()
         await run.boost.borrow(empty_replicas, elections=True)
-        while steps:
-            step = steps[0]
+        remaining = planned
+        while remaining:
+            step = remaining[0]
             description = f"{step.node} takes over from the lost primary {step.peer}"
             run.report(Phase("move", description))
             run.rebalance.unfinished = not_rebalanced_problem(description)
@@ -285,19 +287,19 @@ class TakeoverStage:
             failure = None
             try:
                 await self._meet_members(step.node)
-                await run.actor.send([step], members)
+                await run.actor.send([step], members_before)
                 # The replica broadcasts its new role immediately. A member that did not know the replica
                 # would miss that message, which is why `_meet_members` comes first.
                 why_not_agreed = partial(self._disagreement, successor=step.node)
                 await poll_while(why_not_agreed, seconds=_ELECTION_SECONDS, pause=_POLL_SECONDS)
             except NodeFailed as failed:
                 failure = failed  # ignored below if the replica has just been elected
-            steps = await self._remaining_steps()
-            is_still_due = any(pending.node == step.node for pending in steps)
+            remaining = await self._remaining_steps()
+            is_still_due = any(pending.node == step.node for pending in remaining)
             if failure is not None and is_still_due:
                 raise failure
-        timeout = max(view.node_timeout for view in members.values())
-        seconds = 2 * timeout + _ELECTION_SECONDS
+        node_timeout = max(view.node_timeout for view in members_before.values())
+        seconds = 2 * node_timeout + _ELECTION_SECONDS
         why_not_serving = partial(self._disagreement, serving=True)
         await poll_while(why_not_serving, seconds=seconds, pause=_POLL_SECONDS)
         run.rebalance.unfinished = None
@@ -374,8 +376,6 @@ class TakeoverStage:
         members = self._members()
         if successor in members and members[successor].me.is_replica:
             return f"{successor} is not elected yet"
-        all_served = not self._lost_primaries()
-        owners = [view for view in members.primaries if view.me.slots]
         assignment_by_id = {view.id: view.me.assignment for view in members.values()}
         if any(
             peer.id in assignment_by_id and peer.assignment != assignment_by_id[peer.id]
@@ -384,6 +384,8 @@ class TakeoverStage:
             return "some members do not know all roles yet"
         if not serving:
             return None
+        all_served = not self._lost_primaries()
+        owners = [view for view in members.primaries if view.me.slots]
         for name, view in members.items():
             if len(owners) > 1 and not self._flags_all_lost_nodes(view):
                 return f"{name} has not flagged all dead nodes as failed"
@@ -465,8 +467,8 @@ class TakeoverStage:
         ids = own_views.id_by_name | away_node_ids(self._topology, views, away, run.fleet.ip)
         judge = Judge(target, ids, mesh_only=True)
         verdict = judge.verdict(own_views, away)
-        unresponsive = {ids[name]: True for name in away}
-        served = served_slots(own_views, verdict.nodes, away=unresponsive)
+        is_unresponsive_by_id = {ids[name]: True for name in away}
+        served = served_slots(own_views, verdict.nodes, away=is_unresponsive_by_id)
         goal = Goal(views=own_views, target=target, judge=judge, plan=Plan(steps=tuple(steps), groups=1))
         run.record_look(own_views, away, verdict._replace(served=served))
         run.set_goal(goal)
@@ -506,6 +508,7 @@ def _alive_refusal(name: str, evidence: str, witness: str | None = None) -> Prob
 
 
 def _others_missing_error(others: Sequence[str]) -> Refused:
+    """Return the refusal for lost primaries that --take-over does not name."""
     message = f"{join_few(others)} {inflect('does', others)} not answer either, but --take-over does not "
     message += f"name {it_or_them(others)}. If a majority is still running elsewhere, a takeover would "
     message += "create a second cluster."
