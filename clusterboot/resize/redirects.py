@@ -69,21 +69,23 @@ async def wait_until_unused(
     start = now()
 
     async def read_moved_counts() -> list[str]:
+        """Return each node's count of MOVED replies as text, which is enough to detect a change."""
         replies = await asyncio.gather(*(_ask_or_none(fleet, name, _ERRORSTATS) for name in names))
         return [parse_fields(reply).get("errorstat_MOVED", "") for reply in replies]
+
+    async def was_used_since_earlier() -> bool:
+        if not earlier:
+            return False
+        usage = await read_usage(fleet, names)
+        return usage != {name: earlier[name] for name in names}
 
     moved_counts = await read_moved_counts()
     have_clients = await asyncio.gather(*(_may_have_clients(fleet, name) for name in names))
     if not any(have_clients):
         await asyncio.sleep(2 * POLL_SECONDS)
-        was_used = False
-        if earlier:
-            usage = await read_usage(fleet, names)
-            was_used = usage != {name: earlier[name] for name in names}
-        if not was_used:
-            latest_counts = await read_moved_counts()
-            if latest_counts == moved_counts:
-                return False
+        was_used = await was_used_since_earlier()
+        if not was_used and await read_moved_counts() == moved_counts:
+            return False
     report(Note(f"waiting up to {duration(max_seconds)} for clients to leave {join_few(names)}"))
     quiet_since = start
     end = start + max_seconds

@@ -171,10 +171,9 @@ async def open_fleet(
         # Expire before the run's deadline, so that the run can still name the nodes that did not answer.
         margin = min(_MARGIN_SHARE * seconds, _MAX_MARGIN_SECONDS)
         connect_seconds = seconds - margin
-        planned_deadline = start + connect_seconds
+        # Even if the import has used up all that time, allow a moment for connecting.
         guaranteed_seconds = min(connect_seconds, _MIN_CONNECT_SECONDS)
-        earliest_deadline = clock() + guaranteed_seconds
-        deadline = max(planned_deadline, earliest_deadline)
+        deadline = max(start + connect_seconds, clock() + guaranteed_seconds)
     fleet = Fleet(access.topology, access.credential, deadline, on_exchange)
     try:
         yield fleet

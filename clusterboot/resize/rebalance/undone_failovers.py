@@ -33,10 +33,10 @@ def lost_writes_problem(candidate: Candidate, views: Views) -> Problem | None:
     if replica is None or primary is None:
         return None
     if primary.me.is_replica or replica.me.primary_id != primary.id:
-        return None
-    has_stepped_down = was_promoted(primary) and was_demoted(candidate.primary, primary)
+        return None  # the two nodes do not have their old roles
+    was_replica_in_between = was_promoted(primary) and was_demoted(candidate.primary, primary)
     was_elected = candidate.elected or _has_won_election(candidate.replica, replica)
-    if has_stepped_down or not was_elected:
+    if was_replica_in_between or not was_elected:
         return None
     message = f"writes to this shard are lost: {replica.name} had replaced {primary.name}, "
     message += "which then came back with its older keys and took the shard again."

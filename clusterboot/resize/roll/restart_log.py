@@ -37,12 +37,8 @@ class RestartLog:
         setup = await self._read(view)
         # Find out now which users are in use on this node. If clients read only from this replica, no other
         # node shows these clients after the restart.
-        wanted = {view.name: setup.users}
-
-        def ignore_warnings(_problems: Iterable[Problem]) -> None:
-            pass
-
-        in_use = await users_in_use(self._fleet, wanted, warn=ignore_warnings, seconds=0.0)  # one sample
+        users_by_node = {view.name: setup.users}
+        in_use = await users_in_use(self._fleet, users_by_node, warn=_ignore, seconds=0.0)  # one sample
         self._users_before_restart = in_use[view.name]
         if view.me.is_replica:  # after a failover, the former primary will log in to this node as masteruser
             self._users_before_restart.add(view.config.get("masteruser", ""))
@@ -63,10 +59,8 @@ class RestartLog:
         before, after = self._unchecked
         self._unchecked = None
         lost = restarts.lost_users(before, after)
-        users_by_member = {}  # stays empty if no user was lost, so that no member is asked
-        if lost:
-            for member in members:
-                users_by_member[member] = lost
+        # If no user was lost, ask no member.
+        users_by_member = dict.fromkeys(members, lost) if lost else {}
         in_use = await users_in_use(self._fleet, users_by_member, self.warnings.add)
         all_in_use = self._users_before_restart.union(*in_use.values())
         needed = sorted(user for user in lost if user in all_in_use)
@@ -82,3 +76,7 @@ class RestartLog:
         settings = original_settings(parse_config(config_reply))
         users = parse_users(as_strings(acl_reply))
         return Setup(view=view, settings=settings, users=users)
+
+
+def _ignore(_warnings: Iterable[Problem]) -> None:
+    pass

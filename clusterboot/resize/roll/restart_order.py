@@ -43,6 +43,7 @@ def restarted_nodes(
     upgraded = frozenset(name for name, version in versions.items() if version == newest)
     if since is not None:
         max_uptime = now - since
+        # An uptime of -1 means that it is unknown. Such a node does not count as restarted.
         return frozenset(name for name in upgraded if 0 <= views[name].uptime <= max_uptime)
     all_run_same_version = len(upgraded) == len(versions)
     if named or all_run_same_version:
@@ -100,6 +101,7 @@ def _shard_steps(
     primary: str, replicas: list[str], views: Views, done: Collection[str], barred: Collection[str]
 ) -> Iterator[Step]:
     yield from (Restart(name) for name in replicas if name not in done)
+    # `primary` names a replica if that replica's own primary is not among the views.
     if primary in done or views[primary].me.is_replica:
         return
     has_slots = bool(views[primary].me.slots)
@@ -155,7 +157,7 @@ def with_emptied_primary(topology: Topology, views: Views, name: str | None) -> 
     replicas = {replica for replica, view in views.items() if view.me.is_replica}
     # If the topology assigns slots to a node that is currently a replica, distribute all slots evenly.
     replica_has_slots = any(node.slots and node.name in replicas for node in topology.nodes)
-    as_written = name is None and not replica_has_slots
+    keeps_written_slots = name is None and not replica_has_slots
     nodes = []
     for node in topology.nodes:
         role: Role = "replica" if node.name in replicas else "primary"
@@ -163,7 +165,7 @@ def with_emptied_primary(topology: Topology, views: Views, name: str | None) -> 
         slots: Slots | None = None
         if node.name == name:
             slots = NO_SLOTS
-        elif as_written and role == "primary":
+        elif keeps_written_slots and role == "primary":
             slots = node.slots
         nodes.append(node._replace(role=role, replica_of=primary, slots=slots))
     # Unset the number of `primaries`. Otherwise `up` could change the nodes' roles to reach that number.
@@ -172,8 +174,9 @@ def with_emptied_primary(topology: Topology, views: Views, name: str | None) -> 
 
 def with_current_slots(topology: Topology, views: Views) -> Topology:
     """Return a topology with the current roles and slots."""
+    with_current_roles = with_emptied_primary(topology, views, name=None)  # None empties no primary
     nodes = []
-    for node in with_emptied_primary(topology, views, name=None).nodes:
+    for node in with_current_roles.nodes:
         if node.role == "replica":
             nodes.append(node)
         else:
@@ -192,17 +195,18 @@ def restart_refusals(
     primary_ids = {name: view.me.primary_id or view.id for name, view in views.items()}
     replica_counts = Counter(view.me.primary_id for view in views.values() if view.me.is_replica)
     affected_primary_ids = {primary_ids[step.node] for step in steps}
-    affected = {name: least for name, least in needed.items() if primary_ids[name] in affected_primary_ids}
     blocked = []
-    for name, least in affected.items():
+    for name, least in needed.items():
+        if primary_ids[name] not in affected_primary_ids:
+            continue
         replica_count = replica_counts[primary_ids[name]]
         replicas_during_restart = replica_count - 1
         if replica_count > 0 and replicas_during_restart < least:
             blocked.append(name)
     if blocked:
         yield _writes_refusal(blocked, views)
-    after_failover = {step.peer: step.node for step in steps if isinstance(step, Failover)}
-    yield from masterauth_refusals(after_failover, views, nodes)
+    successor_by_primary = {step.peer: step.node for step in steps if isinstance(step, Failover)}
+    yield from masterauth_refusals(successor_by_primary, views, nodes)
     for step in steps:
         if isinstance(step, Restart) and step.emptied and len(views.primaries) == 1:
             yield refusal(

@@ -26,6 +26,7 @@ _ROLE_SETTINGS = ("replicaof", "slaveof")
 # The first characters of the ACL rules that grant something.
 _KEY_AND_CHANNEL_SIGNS = "~%&"
 _COMMAND_SIGN = "+"
+# By a rule's first character, the rule that grants everything of that kind.
 _WIDEST_RULES = {"+": "+@all", "~": "~*", "%": "~*", "&": "&*"}
 _ACL_LIST = call_line(names=(), command="ACL LIST")
 
@@ -121,15 +122,17 @@ def _partial_losses(before: Setup, after: Setup) -> Iterator[str]:
     for name in sorted(remaining):
         old = before.users[name]
         new = after.users[name]
+        if not old.enabled:
+            continue
         lost_passwords = old.passwords - new.passwords
-        if old.enabled and lost_passwords:
+        if lost_passwords:
             yield f"a password of the user {name}"
         kept = new.grants(signs)
         dropped = old.grants(signs) - kept
         # A rule is not lost if the widest rule with the same sign has replaced it.
-        lost = sorted(rule for rule in dropped if _WIDEST_RULES[rule[0]] not in kept)
-        if old.enabled and lost:
-            yield f"{join_few(lost)} from the rules of the user {name}"
+        lost_rules = sorted(rule for rule in dropped if _WIDEST_RULES[rule[0]] not in kept)
+        if lost_rules:
+            yield f"{join_few(lost_rules)} from the rules of the user {name}"
 
 
 def loss_warnings(before: Setup, after: Setup, users: Sequence[str]) -> dict[str, Problem]:

@@ -125,10 +125,8 @@ async def roll(request: RollRequest) -> RollResult:
             views, since=request.since, now=request.time(), named=request.nodes
         )
         names = request.topology.names
-        skipped = finished
-        if request.nodes:
-            not_selected = {name for name in names if name not in request.nodes}
-            skipped = finished | not_selected
+        not_selected = {name for name in names if name not in request.nodes} if request.nodes else set()
+        skipped = finished | not_selected  # this stays fixed, while `finished` grows with each restart
         result = result._replace(left=tuple(name for name in names if name in skipped))
         steps = restart_order.plan_restarts(request.topology, views, skipped)
         owners = [view.name for view in views.primaries if view.me.slots]
@@ -178,6 +176,7 @@ async def _first_look(request: RollRequest, log: RestartLog) -> UpResult:
 
 async def _move_slots_back(request: RollRequest, views: Views) -> UpResult:
     request.report(Phase("move", "move slots back to match the topology"))
+    # With `name=None`, no primary is emptied, and the slots are as in the topology file.
     topology = restart_order.with_emptied_primary(request.topology, views, name=None)
     return await _up(request, topology, rebalance=True)
 
@@ -223,9 +222,10 @@ async def _save_unserved(
     topology = restart_order.with_current_slots(request.topology, views)
     up_result = await _up(request, topology, rebalance=True, dry_run=dry_run)
     if not dry_run:
-        views = await _current_views(request)
-        unserved = await count_unserved_keys(request.fleet, views.values())
-        raise_problems(problem._replace(exit=Exit.REFUSED) for problem in unserved_warnings(views, unserved))
+        views_after = await _current_views(request)
+        still_unserved = await count_unserved_keys(request.fleet, views_after.values())
+        warnings = unserved_warnings(views_after, still_unserved)
+        raise_problems(problem._replace(exit=Exit.REFUSED) for problem in warnings)
     return _with_up_result(result, up_result)
 
 
@@ -339,7 +339,7 @@ async def _run_restart(
     """Restart a node, wait until the cluster is Ready again, and return the cluster's state.
 
     `record` is called with `step` as soon as the node is back. The node must come back with its old ID, and
-    with the same version as the nodes in `finished`.
+    with the same version as the nodes in `finished`. `views` are from before the restart.
     """
     before = views[step.node]
     setup = await log.before(before)
@@ -352,16 +352,16 @@ async def _run_restart(
     if concern:
         raise NodeFailed(concern)
     await log.after(setup, restarted)
-    await wait_for_resync(request.fleet, views[step.node], views, request.helper)
+    await wait_for_resync(request.fleet, before, views, request.helper)
     up_result = await _up(request, request.topology)
-    latest = await _current_views(request)
-    others = restarted_since(views, latest).keys() - {step.node}
+    views_after = await _current_views(request)
+    others = restarted_since(views, views_after).keys() - {step.node}
     if others:
         message = f"{join_few(sorted(others))} {inflect('was', others)} restarted along with {step.node}."
         hint = "if the command restarts more than one server, include {port} in it. "
         hint += "Otherwise check the server logs for a crash"
         raise NodeFailed.of("restarted-too", message, node=step.node, hint=hint)
-    await _wait_for_aofs(request, latest.only([step.node]))
+    await _wait_for_aofs(request, views_after.only([step.node]))
     if started_without_aof(restarted) and not restarted.me.is_replica:
         # Rewrite the node's new AOF now, because a primary gets no full sync that would do so. Without a
         # rewrite, the node would seem to have lost its keys as soon as it owns slots.

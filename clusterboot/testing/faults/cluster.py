@@ -76,10 +76,11 @@ class LocalCluster:
                 own_lines[name] = saved_line
         all_lines = (*views.lines, *own_lines.values())
         claims = [line for line in all_lines if slot in line.slots]
-        newest_claim = max(claims, key=lambda line: line.epoch, default=None)
-        for name, line in own_lines.items():
-            if newest_claim and line.id == newest_claim.id:
-                return name
+        if claims:
+            newest_claim = max(claims, key=lambda line: line.epoch)
+            for name, line in own_lines.items():
+                if line.id == newest_claim.id:
+                    return name
         raise impossible(f"no node of this cluster owns slot {slot}.")
 
     async def look(self, names: Iterable[str] | None = None) -> Look:
@@ -122,7 +123,7 @@ class LocalCluster:
                 problem = next(iter(away.values()))
                 return problem.message.removesuffix(".")
             reason = find_reason(views)
-            if reason:
+            if reason:  # help the servers to agree sooner
                 await self._spread_news(shards.stale_lines(views))
                 for name, command in shards.corrections(views):
                     with suppress(NodeFailed):  # the next look shows whether the correction has worked
