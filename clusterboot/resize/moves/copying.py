@@ -125,12 +125,12 @@ class WindowCopy:
         """Open the slots on the source, and move keys until it has none left in any database."""
         source = self._source
         slots = self._slots
-        complete_rounds = 0
-        # From here on, the source redirects clients to the target for keys that it does not have.
         queries = self._listings(databases=[0])
+        # From here on, the source redirects clients to the target for keys that it does not have.
         replies = await send_setslot(self._fleet, source, slots, "MIGRATING", self._target.id, then=queries)
         listed = self._parse_listings(queries, replies)
         databases = {0, *source.databases}
+        complete_rounds = 0  # rounds whose listing had all the remaining keys
         while True:
             for database, keys_by_slot in listed.items():
                 await self._sender.send(database, keys_by_slot)
@@ -147,6 +147,7 @@ class WindowCopy:
             listed = self._parse_listings(queries, replies)
             # On Valkey, clients can start using another database at any time. List it in the next round.
             unlisted = parse_keyspace(keyspace, source).keys() - databases
+            # `listed` has the keys that are left to move, and `unlisted` has the databases left to check.
             if not listed and not unlisted:
                 return
             if listed and complete_rounds >= _MAX_ROUNDS:

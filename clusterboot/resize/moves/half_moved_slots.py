@@ -82,10 +82,11 @@ async def settle_slots(
     NodeFailed if a node does not answer.
     """
     waited = await wait_for_jobs(fleet, views, mover.warn)
-    if unserved_keys is None and not needs_settling(views):
-        unserved_keys = await count_unserved_keys(fleet, views.values())
-    if not needs_settling(views) and not unserved_keys:
-        return waited
+    if not needs_settling(views):
+        if unserved_keys is None:
+            unserved_keys = await count_unserved_keys(fleet, views.values())
+        if not unserved_keys:
+            return waited
     views = await _watch_for_moves(fleet, names)
     unserved_keys = await count_unserved_keys(fleet, views.values())
     if needs_settling(views) or unserved_keys:
@@ -98,11 +99,11 @@ async def finish_slots(
 ) -> None:
     """Do the work of `settle_slots`, once it is certain that no other tool is moving slots."""
     mover.merge.nodes |= await nodes_to_merge(fleet, views, unserved_keys)
-    keys = await _count_unsettled_keys(fleet, views, unserved_keys)
-    todo = plan_settlement(views, keys, mover.merge.nodes)
+    key_counts_by_node = await _count_unsettled_keys(fleet, views, unserved_keys)
+    todo = plan_settlement(views, key_counts_by_node, mover.merge.nodes)
     raise_problems(todo.problems)
     slots_with_keys: list[int] = []
-    for counts_by_slot in keys.values():
+    for counts_by_slot in key_counts_by_node.values():
         slots_with_keys += counts_by_slot.keys()
     served_without_keys = served - Slots.from_numbers(slots_with_keys)
     raise_problems([ownerless_slots_problem(todo.add_slots, served_without_keys)])
@@ -120,11 +121,11 @@ async def finish_slots(
     await _drop_leftovers(fleet, views, todo.leftovers, mover)
     for step in todo.set_stable:
         await send_setslot(fleet, views[step.node], step.slots, "STABLE")
-    moves = []
+    planned_moves = []
     for move in todo.moves:
         keys_by_slot = await count_keys(fleet, views[move.node], move.slots)
-        moves.append(PlannedMove(step=move, keys_by_slot=keys_by_slot, method="copy"))
-    await mover.run(moves, views)
+        planned_moves.append(PlannedMove(step=move, keys_by_slot=keys_by_slot, method="copy"))
+    await mover.run(planned_moves, views)
 
 
 async def _reopen(fleet: Asker, source: View, target: View, slots: Slots, mover: Mover) -> None:
@@ -186,9 +187,10 @@ async def _watch_for_moves(fleet: Asker, names: Collection[str]) -> Views:
     while now() < watch_until:
         await asyncio.sleep(_LOOK_SECONDS)
         views = (await look_at(fleet, names)).all_views
-        new_calls = await _migrate_calls(fleet, views)
-        comparable_nodes = new_calls.keys() & calls_before.keys()
-        sent = any(new_calls[name] != calls_before[name] for name in comparable_nodes)
+        calls_now = await _migrate_calls(fleet, views)
+        comparable_nodes = calls_now.keys() & calls_before.keys()
+        # Whether any node has sent keys with MIGRATE since `calls_before` was read.
+        sent = any(calls_now[name] != calls_before[name] for name in comparable_nodes)
         changed = move_state(views) != move_state(before)
         keeps_changing = changed and now() > gossip_deadline
         if sent or was_slot_opened(before, views) or keeps_changing:
@@ -200,7 +202,7 @@ async def _watch_for_moves(fleet: Asker, names: Collection[str]) -> Views:
         if changed:
             # Restart the watch. The last changes of a killed run may still be spreading by gossip.
             before = views
-            calls_before = new_calls
+            calls_before = calls_now
             watch_until = now() + WATCH_SECONDS
     return views
 
@@ -250,6 +252,7 @@ async def drop_leftover(fleet: Asker, views: Views, leftover: Leftover, mover: M
     node = views[leftover.node]
     valid_on = [views[name] for name in leftover.valid_on]
     is_outdated = False
+    # A node that is importing may have received keys that are newer than those of its former primary.
     if not node.me.importing:
         is_outdated = await _is_stale_replica(fleet, node, valid_on)
     rescuer = None if is_outdated else mover  # outdated keys are deleted without merging or saving them
@@ -304,12 +307,12 @@ async def _drop_keys(
                     await rescuer.conflicts.save_and_remove(node, owner, database, key)
                 except Refused as refused:
                     stuck[slot_by_key[key]] = refused.problems[0]
-        keys = [key for key in keys if slot_by_key[key] not in stuck]
-        del_replies = await ask_per_key(fleet, node.name, database, "DEL", keys)
+        deletable = [key for key in keys if slot_by_key[key] not in stuck]
+        del_replies = await ask_per_key(fleet, node.name, database, "DEL", deletable)
         if 1 in del_replies:  # DEL replies 1 for a key that existed
             note_progress()
         # Only a slot that has filled its batch can have more keys.
-        batch_sizes = Counter(slot_by_key[key] for key in keys)
+        batch_sizes = Counter(slot_by_key[key] for key in deletable)
         remaining = [slot for slot in remaining if batch_sizes[slot] >= _BATCH_KEYS]
     return stuck
 
@@ -367,8 +370,8 @@ async def wait_for_jobs(fleet: Asker, views: Views, warn: Warn = lambda problem:
     canceled with a warning. Raises Refused if a job takes too long, or if a new job starts before the nodes
     have been idle for three seconds. Either means that another tool is moving slots.
     """
-    jobs = await running_jobs(fleet, views)
-    first_ids = {job.id for job in jobs}
+    first_jobs = await running_jobs(fleet, views)
+    first_ids = {job.id for job in first_jobs}
     if not first_ids:
         return False
     start = now()
@@ -383,7 +386,7 @@ async def wait_for_jobs(fleet: Asker, views: Views, warn: Warn = lambda problem:
             if has_new_job or now() - start > _FOREIGN_JOB_SECONDS:
                 raise error_from(foreign_job_refusals(jobs, views))
         stuck_ids = {job.id for job in jobs if job.stuck}
-        has_working_job = ids != stuck_ids
+        has_working_job = bool(ids - stuck_ids)
         if has_working_job:
             stuck_since = now()  # restart the timer: a stuck job may only be waiting for the working job
         elif now() - stuck_since > _STUCK_SECONDS:

@@ -52,7 +52,7 @@ class JobPace(ABC):
         """Return how long a job should take if even the smallest job blocks its source for `blocked` seconds.
 
         Normally this is _GRACE_SECONDS, so that a job can still finish after Ctrl-C. A source with a lot of
-        data takes long to fork. Its jobs run longer, up to 10 s, so that forks take at most 5% of the time.
+        data takes long to fork. Its jobs run 20 times as long as a fork, but no longer than 10 s.
         """
         return min(10.0, max(_GRACE_SECONDS, 20 * blocked))
 
@@ -187,12 +187,13 @@ class Window(ABC):
         """Return the problem for a job that moved nothing."""
         source = self.source.name
         target = self.target.name
-        reason = (job.message or job.state).rstrip(".")
-        hint = f"check the logs of {source} and {target}, then rerun the same command"
         if self.starved:
             reason = "clients never stop writing to the keys being moved"
             hint = f"run 'CONFIG SET slot-migration-max-failover-repl-bytes 16mb' on {source}, "
             hint += "then rerun the same command. Afterward, set it back (the default is 0)"
+        else:
+            reason = (job.message or job.state).rstrip(".")
+            hint = f"check the logs of {source} and {target}, then rerun the same command"
         message = f"{source} could not move {self.slots.phrase} to {target}: {reason}."
         return node_problem("move-failed", message, source, target, hint)
 

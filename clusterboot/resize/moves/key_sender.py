@@ -149,8 +149,7 @@ class KeySender:
             calls = [keys for keys, _ in todo]
             start = now()
             replies = await self._send_calls(database, calls, depth)
-            answers = zip(replies, calls, strict=False)  # calls that were not sent have no reply
-            failed = [(reply, keys) for reply, keys in answers if isinstance(reply, Rejected)]
+            # Calls that were not sent have no reply, and stay in `todo`.
             sent = todo[: len(replies)]
             todo = todo[len(replies) :]
             sent_work = sum(work for _, work in sent)
@@ -159,6 +158,8 @@ class KeySender:
                 # Note the progress directly, because the reported key total may not show it. A failed job may
                 # already have reported a higher total.
                 note_progress()
+            answers = zip(replies, calls, strict=False)
+            failed = [(reply, keys) for reply, keys in answers if isinstance(reply, Rejected)]
             sent_key_count = sum(len(keys) for keys, _ in sent)
             failed_key_count = sum(len(keys) for _, keys in failed)
             self.state.keys += sent_key_count - failed_key_count
@@ -178,13 +179,11 @@ class KeySender:
 
     async def _retry_calls(self, database: int, failed: Sequence[tuple[Rejected, Sequence[str]]]) -> None:
         """Move the keys of failed MIGRATEs one by one. `failed` has each MIGRATE's reply and keys."""
+        unanswered = [(reply, keys) for reply, keys in failed if _is_unanswered(reply)]
+        rejected = [(reply, keys) for reply, keys in failed if not _is_unanswered(reply)]
         # Record the keys of unanswered MIGRATEs first, because the other errors may raise NodeFailed.
-        for reply, keys in failed:
-            if _is_unanswered(reply):
-                self._record_or_raise(reply, database, keys)
-        for reply, keys in failed:
-            if not _is_unanswered(reply):
-                self._record_or_raise(reply, database, keys)
+        for reply, keys in unanswered + rejected:
+            self._record_or_raise(reply, database, keys)
         for reply, keys in failed:
             # The MIGRATE failed because one of its keys was rejected or is large, or the target stalled.
             harmless: set[str] = set()
@@ -207,7 +206,7 @@ class KeySender:
             # Space the calls out, because the source serves no clients between calls that arrive together.
             interval = 0.0
             if depth > 2:
-                interval = self.pace.round_trip / depth / 2
+                interval = self.pace.round_trip / depth / 2  # `depth` calls in half a round trip
             pacing = Pacing(commands=1, depth=depth, interval=interval)
         # Every call in flight may time out, so each call gets only a share of the timeout. The retry of a
         # single key gets the whole timeout.
@@ -265,14 +264,15 @@ class KeySender:
             command = self._migrate_command(database, [key], self._migrate_timeout, replaces=replaces)
             [reply] = await self._ask(database, command)
             if not isinstance(reply, Rejected):
-                # The other possible reply is NOKEY: the source no longer has the key. In that case the key
-                # stays in `unanswered`, because the target may have received it late.
+                # The reply is OK, or NOKEY if the source no longer has the key. After NOKEY, the key stays in
+                # `unanswered`, because the target may have received it late.
                 if reply == "OK":
                     self.state.unanswered.pop((database, key), None)
                 self.state.keys += 1
                 return
             is_last_attempt = attempt == _MAX_ATTEMPTS - 1
             self._record_or_raise(reply, database, [key], is_last_attempt=is_last_attempt)
+            # Only two failures get this far: no answer, or BUSYKEY (the target already has the key).
             if _is_unanswered(reply):
                 waited = now() - start
             elif await has_same_value(self.fleet, self.source, self.target, database, key):
@@ -303,8 +303,8 @@ class KeySender:
         if cost.seconds > max_seconds:
             problem = slow_key_refusal(self.source, cost, self._node_timeout, waited, slot_open=True)
         else:
-            [limit] = await self.fleet.ask(self.target.name, ("CONFIG", "GET", "proto-max-bulk-len"))
-            max_bytes = to_int(parse_config(limit).get("proto-max-bulk-len", ""))
+            [config_reply] = await self.fleet.ask(self.target.name, ("CONFIG", "GET", "proto-max-bulk-len"))
+            max_bytes = to_int(parse_config(config_reply).get("proto-max-bulk-len", ""))
             is_limit_unknown = max_bytes == 0
             if is_limit_unknown or cost.size <= max_bytes:
                 return False
@@ -329,7 +329,7 @@ class KeySender:
             deletions: list[Command] = [("DEL", key)] if exists == 1 else []
             transaction: list[Command] = [("MULTI",), *deletions, ("EXEC",)]
             await ask_in_db(fleet, target, database, ASKING, *transaction, timeout=timeout)
-        if deletions:
+        if deletions:  # the source still had the key, so DEL was sent
             self.state.copies.discard((database, key))
             self.state.replaceable.discard((database, key))
             self.state.unanswered.pop((database, key), None)

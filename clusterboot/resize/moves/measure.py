@@ -99,7 +99,7 @@ async def measure_moves(
         if problem := move_version_refusal(source, target, method):
             problems.append(problem)
         probes += _probes_for(source, target, method)
-    denied: list[Problem] = []
+    denied: list[Problem] = []  # missing permissions, which the `except` block needs separately
     try:
         denied += await missing_permissions(fleet, probes)
         for source, target in atomic_pairs:
@@ -115,13 +115,13 @@ async def measure_moves(
         ]
         counts = await asyncio.gather(*counting)
         keys_by_source = dict(zip(slots_by_source, counts, strict=True))
-        measured = [
+        moves = [
             _planned_move(
                 step, keys_by_source[step.node], copy_reason_by_pair[step.node, step.peer], contents
             )
             for step in steps
         ]
-        problems += memory_refusals(measured, views)
+        problems += memory_refusals(moves, views)
         checks = [
             module_refusals(fleet, owner_by_source[step.node], views[step.peer], step.slots) for step in steps
         ]
@@ -131,7 +131,7 @@ async def measure_moves(
         problems += await function_copy_problems(fleet, pairs)
         node_timeout = min(view.node_timeout for view in views.values())
         key_bytes: dict[int, float] = {}
-        copying_sources = [move.step.node for move in measured if move.method == "copy"]
+        copying_sources = [move.step.node for move in moves if move.method == "copy"]
         for name in dict.fromkeys(copying_sources):  # each source once, in order
             sizes = await measure_keys(
                 fleet, owner_by_source[name], slots_by_source[name], keys_by_source[name], node_timeout
@@ -141,13 +141,13 @@ async def measure_moves(
     except NodeFailed as failed:
         # Also report what the earlier checks found. If they found missing permissions, drop the permission
         # errors of the failed check, so that a missing permission is reported only once.
-        others = failed.problems
+        failures = failed.problems
         if denied:
-            others = tuple(problem for problem in others if problem.cause not in Cause.FORBIDDEN)
-        raise error_from((*problems, *denied, *others)) from failed
+            failures = tuple(problem for problem in failures if problem.cause not in Cause.FORBIDDEN)
+        raise error_from((*problems, *denied, *failures)) from failed
     if problems or denied:
         raise error_from((*problems, *denied))
-    return tuple(move._replace(key_bytes=key_bytes) for move in measured)
+    return tuple(move._replace(key_bytes=key_bytes) for move in moves)
 
 
 def _outgoing_slots(steps: Sequence[MoveSlots], source: str) -> Slots:
@@ -177,8 +177,10 @@ async def _copy_reason(fleet: Asker, source: View, target: View, views: Views) -
     Besides the reasons in `non_atomic_reason`, a Redis node may forbid or lack a required command.
     """
     reason = non_atomic_reason(source, target, views.values())
-    if reason or source.kind == "valkey":
+    if reason:
         return reason
+    if source.kind == "valkey":
+        return ""
     denied = await missing_permissions(fleet, _probes_for(source, target, "atomic"))
     if denied:
         rights = "+cluster|migration, +command|info and +acl|cat"
@@ -241,15 +243,15 @@ async def job_login_problem(fleet: Asker, source: View, target: View, failure: s
     [config_reply] = await fleet.ask(source.name, ("CONFIG", "GET", "masteruser"))
     user = parse_config(config_reply).get("masteruser") or "default"
     if match := re.search(r"NOPERM User (\S+) has", failure):
-        user = match[1]
+        user = match[1]  # the failure names the user and proves the problem, so no test is needed
     else:
         dry_runs = [("ACL", "DRYRUN", user, *test) for test in _LOGIN_TESTS]
         replies = await fleet.ask(target.name, *dry_runs)
         # The reply is OK or names the missing permission. An error means that we may not run ACL DRYRUN.
         if all(reply == "OK" or isinstance(reply, Rejected) for reply in replies):
             return None
-    detail = f"to migrate slots, but {source.name} logs in as that user (primaryuser)"
-    message = f"{target.name} does not allow the user {user} {detail}."
+    message = f"{target.name} does not allow the user {user} to migrate slots, but {source.name} logs in as "
+    message += "that user (primaryuser)."
     return node_problem("no-permission", message, target.name, source.name, **acl_remedy(user, _LOGIN_RULES))
 
 

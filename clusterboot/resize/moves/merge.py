@@ -47,11 +47,11 @@ async def nodes_to_merge(fleet: Asker, views: Views, unserved: Container[str]) -
         # subcommands for the check above. Loading a plain AOF leaves the field at 0.
         may_have_read_rdb = view.info.get("rdb_last_load_keys_loaded") != "0"
         if view.me.slots:
-            joined = gave_up_slots and may_have_read_rdb and has_exchanged_meet(view)
+            is_newcomer = gave_up_slots and may_have_read_rdb and has_exchanged_meet(view)
         else:
             knows_only_itself = len(view.peers) == 1
-            joined = gave_up_slots or may_have_read_rdb or knows_only_itself
-        if joined:
+            is_newcomer = gave_up_slots or may_have_read_rdb or knows_only_itself
+        if is_newcomer:
             return True
         # A node that starts with nodes.conf also loads keys that have moved away since it wrote its data
         # file. Before Redis 8.4, the node keeps those keys and sets their slots to importing. The target of a
@@ -63,7 +63,7 @@ async def nodes_to_merge(fleet: Asker, views: Views, unserved: Container[str]) -
             return False
         if view.me.importing:
             return True
-        return view.version.major >= 7
+        return view.version.major >= 7  # Redis 6.2 does not report whether it has read an RDB file
 
     candidates = []
     for view in views.primaries:
@@ -132,7 +132,7 @@ class Merge:
         for batch in batches(keys, _BATCH_KEYS):
             exists_replies = await ask_per_key(fleet, owner.name, database, "EXISTS", batch)
             sizes = await ask_per_key(fleet, view.name, database, "MEMORY USAGE", batch)
-            missing: dict[str, int] = {}
+            missing: dict[str, int] = {}  # the size of each key that the owner lacks, unless it is too big
             for key, exists, size in zip(batch, exists_replies, sizes, strict=True):
                 if exists == 1:
                     continue

@@ -126,6 +126,7 @@ class Mover:
         node has a replica of its own.
         """
         while True:
+            # List the primaries first, because another source's move may remove a dead one during `work`.
             primaries = Views(self._members.views).primaries
             try:
                 return await work()
@@ -146,14 +147,15 @@ class Mover:
         """
 
         def is_idle(view: View) -> bool:
-            busy = {source for source, _ in self._unconfirmed}
-            return view.name not in busy and not self._schedule.is_exporting(view.name)
+            unconfirmed_sources = {source for source, _ in self._unconfirmed}
+            return view.name not in unconfirmed_sources and not self._schedule.is_exporting(view.name)
 
-        async def is_busy() -> bool:
-            are_both_idle = is_idle(primary) and any(is_idle(view) for view in others)
-            return not are_both_idle
+        async def must_wait() -> bool:
+            if not is_idle(primary):
+                return True
+            return not any(is_idle(view) for view in others)
 
-        await poll_while(is_busy, pause=FAST_POLL_SECONDS)
+        await poll_while(must_wait, pause=FAST_POLL_SECONDS)
         other = next(view for view in others if is_idle(view))
         async with self._schedule.keep_from_exporting(primary.name, other.name):
             yield other
@@ -236,7 +238,7 @@ class Mover:
             source = members.current(step.node)
             await clear_stale_flags(self._fleet, source, target, Views(members.views), keep_idle)
 
-        async def move_window() -> None:
+        async def move_next_window() -> None:
             nonlocal remaining
             async with reserve(step.node):
                 if self._stopping:
@@ -247,8 +249,8 @@ class Mover:
                 else:
                     window = first_window(remaining, keys)
                 await self._move_window(step, Slots.from_numbers(window), mover)
-                moved = frozenset(window)
-                remaining = [slot for slot in remaining if slot not in moved]
+                window_slots = frozenset(window)
+                remaining = [slot for slot in remaining if slot not in window_slots]
 
         # A target gets its first slot before other sources may send it keys. If the target died while it
         # owned no slots, its replicas could not take over.
@@ -256,9 +258,9 @@ class Mover:
             if may_lose_slots(target) and step.peer not in self.joined:
                 await self._retry_after_failovers(clear_flags, target)
             if remaining and self._slot_count(target) == 0:
-                await move_window()
+                await move_next_window()
         while remaining and not self._stopping:
-            await move_window()
+            await move_next_window()
         return not remaining
 
     def _slot_count(self, target: View) -> int:
@@ -286,17 +288,16 @@ class Mover:
                 break
             except NodeFailed as failed:
                 self._warn_of_lost_writes(failed)  # warn now, because the window may still succeed
-                successors = None
-                if state.resumable:
-                    successors = await members.follow_failover(
-                        source, target, remaining, state.copies, reopen=mover.opens_slots
-                    )
-                if successors is None:
+                if not state.resumable:
+                    await warn_of_resurrected(self._fleet, source, target, state, self.warn)
+                    raise
+                successors = await members.follow_failover(
+                    source, target, remaining, state.copies, reopen=mover.opens_slots
+                )
+                if successors is None:  # neither node has died, or a dead one has no replica
                     retries += 1
-                    if state.resumable and retries <= _MAX_RETRIES:
-                        recovered = await self._has_recovered(source, target, failed)
-                        if recovered:
-                            continue
+                    if retries <= _MAX_RETRIES and await self._has_recovered(source, target, failed):
+                        continue
                     await warn_of_resurrected(self._fleet, source, target, state, self.warn)
                     raise
                 new_source, new_target = successors

@@ -66,10 +66,11 @@ async def cancel(fleet: Asker, jobs: Iterable[Job]) -> None:
         else:
             on_target.append(job)
     canceled_count: Reply = 0  # the reply to the latest CANCEL
-    for job in on_target + on_source:
-        is_target = not job.exports
+    for job in on_target:
+        [canceled_count] = await fleet.ask(job.node, (*_MIGRATION, "CANCEL", "ID", job.id))
+    for job in on_source:
         was_canceled_on_target = canceled_count == 1
-        if is_target or was_canceled_on_target or job.state == TASK_FAILED:
+        if was_canceled_on_target or job.state == TASK_FAILED:
             [canceled_count] = await fleet.ask(job.node, (*_MIGRATION, "CANCEL", "ID", job.id))
 
 
@@ -80,6 +81,7 @@ class TaskWindow(Window):
 
     async def start(self) -> None:
         """Start the task, unless it is already running."""
+        self._id = ""
         self._losses = TargetLosses(self.source, self.target, self.slots)
         bounds: list[str] = []
         for low, high in self.slots.ranges:
@@ -111,7 +113,6 @@ class TaskWindow(Window):
                 raise rejection
             return rejection
 
-        self._id = ""
         failed = await poll_while(try_start, MAX_SILENT_SECONDS, _RETRY_SECONDS)
         if failed:
             raise failed
@@ -216,9 +217,10 @@ class TaskWindow(Window):
             task = task._replace(paused=at_source.paused if at_source else 0.0)
         if at_source is None or at_source.moved:
             return task
-        if task.source == self.source.id:
-            raise NodeFailed(self.lost_writes_problem(at_source))
-        return task
+        has_source_failed_over = task.source != self.source.id
+        if has_source_failed_over:
+            return task
+        raise NodeFailed(self.lost_writes_problem(at_source))
 
 
 class RedisPace(JobPace):
