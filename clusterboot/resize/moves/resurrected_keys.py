@@ -52,7 +52,7 @@ async def warn_of_resurrected(
         latest_counts = set(restore_counts[-_STABLE_POLLS:])
         return len(latest_counts) > 1
 
-    with suppress(NodeFailed):
+    with suppress(NodeFailed):  # `keys` then still has all unanswered keys
         await poll_while(is_receiving, _MAX_WAIT_SECONDS, _POLL_SECONDS)
         keys = await _keys_only_on_target(fleet, source, target, keys)
     if not keys:
@@ -80,7 +80,9 @@ async def _keys_only_on_target(
             source_replies = await ask_per_key(fleet, source.name, database, "EXISTS", batch, asking=False)
             target_replies = await ask_per_key(fleet, target.name, database, "EXISTS", batch)
             for key, on_source, on_target in zip(batch, source_replies, target_replies, strict=True):
-                # Only a reply of 0 proves that the target lacks a key, so any other reply counts as present.
-                if on_source != 1 and on_target != 0:
+                # An error or redirection proves nothing, so it does not rule the key out.
+                may_be_gone_from_source = on_source != 1
+                may_be_on_target = on_target != 0
+                if may_be_gone_from_source and may_be_on_target:
                     only_on_target.append((database, key))
     return tuple(only_on_target)

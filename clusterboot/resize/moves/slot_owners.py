@@ -92,7 +92,7 @@ async def wait_for_agreement(
         disagreeing = [name for name, agreed in zip(disagreeing, answers, strict=True) if not agreed]
         is_resend_due = now() - last_told > _RESEND_SECONDS
         if target.name in disagreeing:
-            if now() - start > _RESEND_SECONDS:
+            if now() - start > _RESEND_SECONDS:  # also the time that the target gets to list itself
                 message = f"{target.name} received {slots.phrase} but is no longer the owner: another node "
                 message += "has taken over."
                 raise NodeFailed.of("slots-disagree", message, node=target.name, hint=RESUME_HINT)
@@ -268,10 +268,11 @@ class Handover:
         except NodeFailed as failed:
             # A source with no slots left may already have become the target's replica. Such a source rejects
             # SETSLOT, or disconnects in the case of Valkey 8. Ignore the error in that case only.
-            if failed.problems[0].kind is not Kind.SETSLOT_AT_REPLICA:
-                [source_line] = await read_peers(fleet, source)
-                if source_line.primary_id != target.id:
-                    raise
+            if failed.problems[0].kind is Kind.SETSLOT_AT_REPLICA:
+                return
+            [source_line] = await read_peers(fleet, source)
+            if source_line.primary_id != target.id:
+                raise
 
     def _is_epoch_unknown(self, slots: Slots) -> bool:
         """Return whether the target has yet to learn the source's epoch, or to see it as a healthy primary.
@@ -285,15 +286,18 @@ class Handover:
         if sender.is_replica or not migrating.issubset(sender.migrating):
             raise node_changed_error(source, "it is no longer migrating these slots")
         seen_by_target = {peer.id: peer for peer in _parse_lines(self._target_nodes, target, source)}
-        source_line = seen_by_target.get(source.id)
+        source_line = seen_by_target.get(source.id)  # the source as the target sees it
         if source_line is None:
             return True
         if source_line.is_replica or source_line.flags & UNHEALTHY_FLAGS:
             return True
         # If two nodes claim a slot, the higher epoch wins. The target's new epoch is based on the highest
-        # epoch that the target knows, so the target must know the source's epoch. Also wait if the two nodes
-        # have the same epoch, because one of them gets a new epoch within moments.
-        return source_line.epoch < sender.epoch or sender.epoch == seen_by_target[target.id].epoch
+        # epoch that the target knows, so the target must know the source's epoch.
+        if source_line.epoch < sender.epoch:
+            return True
+        # Also wait if the two nodes have the same epoch, because one of them gets a new epoch within moments.
+        target_line = seen_by_target[target.id]
+        return sender.epoch == target_line.epoch
 
     async def _try_to_gain_highest_epoch(self) -> bool:
         """Give the target the highest epoch, unless it already has it. Return False if that is rejected."""

@@ -101,11 +101,15 @@ class Successors:
         dead = await self._find_dead((source, target))
         if not dead:
             return None
-        if old_source in dead:
-            outdated = partial(outdated_keys, self._fleet, target=target.name, slots=slots, copies=copies)
+        source_died = source in dead
+        target_died = target in dead
+        if source_died:
+            find_outdated = partial(
+                outdated_keys, self._fleet, target=target.name, slots=slots, copies=copies
+            )
             commands = setslot_commands(slots, "MIGRATING", target.id) if reopen else []
-            source = await self._wait_for_successor(source, *commands, outdated=outdated)
-            if old_target not in dead:
+            source = await self._wait_for_successor(source, *commands, find_outdated=find_outdated)
+            if not target_died:
                 # Refresh the target's view, because the target may own some of the slots by now.
                 target = await self._wait_until_loaded(target.name)
                 if reopen and source.id != old_source.id:
@@ -113,7 +117,7 @@ class Successors:
                     # heard of the failover, so retry.
                     remaining = slots - target.me.slots
                     await send_setslot(self._fleet, target, remaining, "NODE", source.id, retry_all=True)
-        if old_target in dead:
+        if target_died:
             # Reopen the slots on the target first. The other order would redirect clients in a loop.
             commands = setslot_commands(slots, "IMPORTING", source.id) if reopen else []
             target = await self._wait_for_successor(target, *commands)
@@ -153,12 +157,12 @@ class Successors:
     async def awaits_former_primary(self, primary: View) -> bool:
         """Return whether `primary` may have replaced a former primary that is not back as a replica yet."""
         other_primaries = (peer for peer in primary.peers if not peer.myself and not peer.is_replica)
-        listed_ids = {peer.id for peer in other_primaries if not peer.handshake}
-        non_member_ids = listed_ids - self._member_ids
+        listed_primary_ids = {peer.id for peer in other_primaries if not peer.handshake}
+        non_member_ids = listed_primary_ids - self._member_ids
         if non_member_ids:
             # This is a dead primary that the topology lists under `retire`. It could not be forgotten first.
             return True
-        former = [view for view in self._shard_by_primary_id[primary.id] if view.id in listed_ids]
+        former = [view for view in self._shard_by_primary_id[primary.id] if view.id in listed_primary_ids]
         if not former:
             return False
         latest = await slot_owners.read_peers(self._fleet, primary, *former)
@@ -205,15 +209,17 @@ class Successors:
         return has_restarted or fields.get("role") != "master"
 
     async def _wait_for_successor(
-        self, dead: View, *setslots: Command, outdated: FindOutdated | None = None
+        self, dead: View, *setslots: Command, find_outdated: FindOutdated | None = None
     ) -> View:
         """Wait until `dead` is back as a primary or a replica is promoted, and return that primary's view.
 
         The `setslots` are sent to the new primary while its writes are paused. If the pause succeeded, the
-        new primary's `outdated` keys are also deleted before clients can write again.
+        keys from `find_outdated` are also deleted there before clients can write again.
         """
         shard = self._shard_by_primary_id[dead.id]
-        waiting = [asyncio.create_task(self._wait_for_promotion(view, setslots, outdated)) for view in shard]
+        waiting = [
+            asyncio.create_task(self._wait_for_promotion(view, setslots, find_outdated)) for view in shard
+        ]
         try:
             done, _ = await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
         finally:
@@ -235,9 +241,9 @@ class Successors:
             await asyncio.sleep(FAST_POLL_SECONDS)
 
     async def _wait_for_promotion(
-        self, view: View, setslots: Sequence[Command], outdated: FindOutdated | None
+        self, view: View, setslots: Sequence[Command], find_outdated: FindOutdated | None
     ) -> str:
-        """Wait until a node is a primary, then send it the `setslots` and delete its `outdated` keys.
+        """Wait until a node is a primary, then send it the `setslots` and delete its outdated keys.
 
         Raises NodeFailed if another node answers at its address.
         """
@@ -254,19 +260,20 @@ class Successors:
             if has_told_id and node_id != view.id:
                 raise node_changed_error(view, "another node answers at its address")
             if parse_fields(replication).get("role") == "master":
+                if not setslots:
+                    return name
                 with suppress(NodeFailed):  # keep waiting, because the node may come back
-                    if setslots:
-                        await self._fleet.ask(name, *setslots)
-                        is_paused = pause_replies == ["OK"]
-                        if outdated is not None and is_paused:
-                            await self._delete_outdated(name, outdated)
-                        await self._fleet.ask(name, _CLIENT_UNPAUSE)
+                    await self._fleet.ask(name, *setslots)
+                    is_paused = pause_replies == ["OK"]
+                    if find_outdated is not None and is_paused:
+                        await self._delete_outdated(name, find_outdated)
+                    await self._fleet.ask(name, _CLIENT_UNPAUSE)
                     return name
             await asyncio.sleep(FAST_POLL_SECONDS)
 
-    async def _delete_outdated(self, name: str, outdated: FindOutdated) -> None:
+    async def _delete_outdated(self, name: str, find_outdated: FindOutdated) -> None:
         with suppress(NodeFailed):  # the target may have died too
-            keys_by_slot = await outdated(name)
+            keys_by_slot = await find_outdated(name)
             for keys in keys_by_slot.values():
                 # The pause also blocks our own writes, so lift it for the DEL.
                 await self._fleet.ask(name, _CLIENT_UNPAUSE, ("DEL", *keys), _CLIENT_PAUSE)

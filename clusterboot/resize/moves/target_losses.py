@@ -65,8 +65,8 @@ class TargetLosses:
         source = self._source.name
         target = self._target.name
         eviction_remark = f" and evicted {self._evicted:,} of its keys" if self._evicted else ""
-        during = f"while receiving {self._slots.phrase} from {source}"
-        message = f"{target} reached its maxmemory{eviction_remark} {during}. No more slots will be moved."
+        message = f"{target} reached its maxmemory{eviction_remark} while receiving {self._slots.phrase} "
+        message += f"from {source}. No more slots will be moved."
         hint = f"raise maxmemory on {target} or give it fewer slots ('weight' in the topology)"
         hint += ", then rerun the same command"
         return node_problem("too-little-memory", message, node=target, peer=source, hint=hint)

@@ -26,8 +26,8 @@ def memory_refusals(moves: Sequence[PlannedMove], views: Views) -> list[Problem]
         used = to_int(views[name].info.get("used_memory", ""))
         limit = to_int(views[name].info.get("maxmemory", ""))  # 0 means no limit
         if limit and used + incoming > limit:
-            usage = f"would use about {megabytes(used + incoming)} of memory after the move"
-            message = f"{name} {usage}, but its maxmemory is {megabytes(limit)}."
+            message = f"{name} would use about {megabytes(used + incoming)} of memory after the move, "
+            message += f"but its maxmemory is {megabytes(limit)}."
             hint = f"raise maxmemory on {name}, or give it fewer slots ('weight' in the topology)"
             problems.append(refusal("too-little-memory", message, node=name, hint=hint))
     return problems

@@ -91,6 +91,7 @@ class JobWindow(Window):
                 # The rejection may be due to this very job, if an earlier attempt has started it.
                 job, _ = await self._read_jobs()
                 if job is not None:
+                    # Slots are "not served" once the job has moved them, and "migrating" while it runs.
                     explains_reply = job.moved if not_served else not job.ended
                     if explains_reply:
                         return None
@@ -101,11 +102,11 @@ class JobWindow(Window):
             if has_open_slots or other_job_runs:
                 raise Refused(slots_moving_refusal(self.source.name, reply))
             was_migrating = is_migrating
-            failed = NodeFailed(explain_reply(reply, self.source.name))
+            rejection = NodeFailed(explain_reply(reply, self.source.name))
             can_retry = is_migrating or reply.transient or "Unknown node name" in reply
             if not can_retry:
-                raise failed
-            return failed
+                raise rejection
+            return rejection
 
         failed = await poll_while(try_start, seconds=MAX_SILENT_SECONDS, pause=_RETRY_SECONDS)
         if failed:
@@ -125,7 +126,7 @@ class JobWindow(Window):
         start = now()
         stuck_since = start
         next_listing_at = start
-        unpaused_at = start
+        last_seen_unpaused = start
         while True:
             clients_info = await self.ask(self.source, _INFO_CLIENTS)
             paused = _PAUSED in as_text(clients_info)
@@ -136,30 +137,30 @@ class JobWindow(Window):
                 with suppress(NodeFailed):
                     await self.fleet.ask(self.target.name, _INFO_CLIENTS, timeout=1.0)
             else:
-                longest_pause = max(longest_pause, now() - unpaused_at)
-                unpaused_at = now()
+                longest_pause = max(longest_pause, now() - last_seen_unpaused)
+                last_seen_unpaused = now()
             has_resumed = was_paused and not paused
             if has_resumed or now() >= next_listing_at:
                 listing_start = now()
-                job, jobs = await self._read_jobs()
+                job, all_jobs = await self._read_jobs()
                 if job is None:
                     job = await self.infer_outcome()
                 if job.ended or now() > end:
-                    longest_pause = max(longest_pause, now() - unpaused_at)
+                    longest_pause = max(longest_pause, now() - last_seen_unpaused)
                     return await self._wait_for_target(job._replace(paused=longest_pause))
                 listing_seconds = now() - listing_start
                 next_listing_at = now() + max(_POLL_SECONDS, 4 * listing_seconds)
                 if not job.stuck:
                     stuck_since = now()
-                elif now() - stuck_since > STARVED_SECONDS and self._is_only_job(jobs):
+                elif now() - stuck_since > STARVED_SECONDS and self._is_only_job(all_jobs):
                     self.starved = True
                     await self.ask(self.source, CANCEL_JOBS)
             await asyncio.sleep(_poll_interval(now() - start, paused=paused))
 
     async def cancel(self) -> None:
         """Cancel the job, unless the source also runs another job. Valkey can only cancel all jobs."""
-        _, jobs = await self._read_jobs()
-        if self._is_only_job(jobs):
+        _, all_jobs = await self._read_jobs()
+        if self._is_only_job(all_jobs):
             await self.ask(self.source, CANCEL_JOBS)
 
     async def _read_jobs(self) -> tuple[Job | None, list[Job]]:
@@ -176,9 +177,9 @@ class JobWindow(Window):
 
         Until the job stops there, the target is still deleting keys in these slots.
         """
-        deadline = now() + MAX_SILENT_SECONDS
         if not job.ended or job.moved:
             return job  # the job has not failed
+        deadline = now() + MAX_SILENT_SECONDS
         while True:
             reply = await self.ask(self.target, LIST_JOBS)
             jobs = parse_jobs(self.target.name, reply)
@@ -283,8 +284,8 @@ class ValkeyPace(JobPace):
             self.keys = min(self._SMALL_JOB_KEYS, keys_in_many_bytes)
         self.slots = self._max_slots
         self._min_keys = max(1, self.keys // 16)
-        self._min_pause = inf
-        self._had_small_job = False
+        self._shortest_pause = inf
+        self._had_minimal_job = False
         self._jobs_since_starved = 0
 
     def next_window(self, remaining: Sequence[int], keys: Mapping[int, int], served: int) -> Sequence[int]:
@@ -302,23 +303,25 @@ class ValkeyPace(JobPace):
         self._jobs_since_starved += 1
         if self._jobs_since_starved % self._RECOVERY_JOBS == 0:
             self.slots = min(self._max_slots, 2 * self.slots)
-        self._min_pause = min(self._min_pause, paused)
+        self._shortest_pause = min(self._shortest_pause, paused)
         if keys <= self._FEW_KEYS or slots == 1:
-            self._had_small_job = True
-        unavoidable_pause = self._min_pause if self._had_small_job else 0.0
-        # The next job may move `factor` times as many keys as this job.
-        factor = self.ideal_seconds(unavoidable_pause) / max(seconds, 0.001)
+            self._had_minimal_job = True
+        # The shortest pause shows the cost of the fork and the write pause only if some job was minimal.
+        unavoidable_pause = self._shortest_pause if self._had_minimal_job else 0.0
+        # The duration and the pause each allow the next job to move some factor times this job's keys.
+        duration_factor = self.ideal_seconds(unavoidable_pause) / max(seconds, 0.001)
         was_near_limit = keys > self.keys // 4  # a job far below the key limit says little about that limit
-        took_too_long = factor < 1
+        took_too_long = duration_factor < 1
         if was_near_limit or took_too_long:
             allowed_pause = max(self._ideal_pause, 1.5 * unavoidable_pause)
-            factor = min(factor, allowed_pause / max(paused, 0.001))
+            pause_factor = allowed_pause / max(paused, 0.001)
+            factor = min(duration_factor, pause_factor)
             # Add half a slot, because `next_window` rounds down to whole slots.
             keys_in_half_a_slot = keys / slots / 2
-            wanted = int((keys + keys_in_half_a_slot) * factor)
+            ideal_keys = int((keys + keys_in_half_a_slot) * factor)
             lowest = max(self._min_keys, self.keys // 4)
             highest = 4 * self.keys
-            self.keys = max(lowest, min(highest, wanted))
+            self.keys = max(lowest, min(highest, ideal_keys))
 
     def record_starvation(self, slots: int) -> None:
         """Halve the slot limit after a starved job (see `Window`). `slots` is the job's number of slots."""

@@ -53,7 +53,7 @@ class DiskUpdate:
         views = goal.views
         start = now()
         try:
-            stale_disks = await self._stale_drained_nodes(views)
+            stale_disks = await self._stale_drained_disks(views)
             # This run's targets have already saved, but a killed run may have had other targets that have
             # not. A stale dump.rdb may be the only file with the moved keys, so all serving nodes save before
             # such a file is overwritten.
@@ -62,7 +62,7 @@ class DiskUpdate:
             else:
                 possible_targets = await self._earlier_targets(views)
             if work := self._saves.work_for(possible_targets, views):
-                return await work(goal)
+                return await work(goal)  # the update stays `due`, so a later call does the rest
             await self._rewrite_wrong_aofs(views)
             for disk in stale_disks:
                 run.warn(await persist(run.fleet, disk, [SAVE]))
@@ -78,7 +78,7 @@ class DiskUpdate:
     async def _read_disks(self, nodes: Iterable[View]) -> Sequence[Persistence]:
         return await asyncio.gather(*(read_persistence(self._run.fleet, view) for view in nodes))
 
-    async def _stale_drained_nodes(self, views: Views) -> list[Persistence]:
+    async def _stale_drained_disks(self, views: Views) -> list[Persistence]:
         """Return the disks of nodes that have no slots, but still have their former keys in dump.rdb."""
         without_slots = [view for view in views.values() if not views.primary_of(view).me.slots]
         drained = await self._read_disks(without_slots)

@@ -61,6 +61,7 @@ async def _measure_load(run: Run, goal: Goal) -> dict[int, int]:
     retry_note = ""  # added to the countdown messages of a repeated measurement
     while True:
         ownership_before = _ownership(goal)
+        # Both a result and an error count only if the owners are still the same afterward.
         try:
             load = await _count_load(run, _owners(goal), retry_note)
         except (NodeFailed, Refused):
@@ -91,6 +92,7 @@ def _nodes_not_counting(owners: Iterable[View]) -> list[View]:
 async def _count_load(run: Run, owners: Sequence[View], retry_note: str) -> dict[int, int]:
     """Return each slot's load over one minute. Where load counting is off, turn it on for that time."""
     not_counting = _nodes_not_counting(owners)
+    # The setting's value that turns counting on depends on the server's kind and version.
     names_by_value = group_pairs((stats_on_value(view), view.name) for view in not_counting)
     for value, names in names_by_value.items():
         await run.boost.borrow(names, slot_stats=value)

@@ -75,12 +75,12 @@ class FrozenTargets:
         await asyncio.sleep(_WATCH_SECONDS)
         await poll_while(is_not_elected, pause=_WATCH_SECONDS)
         self._candidates[replica.name] = Candidate(replica, primary=target, elected=True)
+        protected = False
         with suppress(TimeoutError):
             async with asyncio.timeout(_PROTECT_SECONDS):
                 protected = await self._protect(replica, target, views)
-                if protected:
-                    return
-        self._run.warn([low_epoch_warning(replica.name, target.name)])
+        if not protected:
+            self._run.warn([low_epoch_warning(replica.name, target.name)])
 
     async def _protect(self, elected: View, target: View, views: Views) -> bool:
         """Raise the epoch of `elected` with the help of another primary. Returns whether that worked."""
@@ -91,7 +91,7 @@ class FrozenTargets:
                     raised = await self._raise_both_epochs(elected, other)
                     if raised:
                         return True
-            others.remove(other)
+            others.remove(other)  # that failed, so try the next idle primary
         return False
 
     async def _is_primary(self, view: View) -> bool:

@@ -19,6 +19,7 @@ async def check_new_owners(run: Run, steps: Sequence[Step], views: Views) -> Non
         acted = bool(run.actor.done)
         await check_users(run.fleet, run.topology, views, steps, run.warn, acted=acted)
     run.warn(await index_warnings(run.fleet, views, steps))
+    # Do not warn about a barred node that the topology declares as a primary.
     barred = run.topology.barred - declared_primaries(run.topology)
     promoted = (step.node for step in steps if isinstance(step, Failover | Detach) and step.node in barred)
     hint = "to promote another node instead, give it 'role: primary' in the topology"

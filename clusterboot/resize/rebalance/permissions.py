@@ -76,16 +76,12 @@ def needed_permissions(run: Run, goal: Goal, *, unserved: bool) -> Iterator[tupl
         last_stage = stages[-1]
         replicates_last = isinstance(last_stage[0], Replicate)
     may_move_slots = measures_slots or copies_keys or replicates_last or MoveSlots in step_types
-    # Redis needs no job permissions: if the user may not start migration tasks, slots are copied instead.
-    valkeys = (view for view in views.values() if view.kind == "valkey")
-    # A node supports jobs if nothing would prevent an atomic move between two nodes just like it.
-    job_nodes = {view.name for view in valkeys if not non_atomic_reason(source=view, target=view)}
     common: list[Command] = []
     if any(view.me.is_replica for view in views.values()):
         common.append(("INFO",))
     if any(view.key_count for view in views.values()):
         common += _COUNT_KEYS
-    changes_roles = not step_types.isdisjoint({Failover, Replicate, Detach})
+    changes_roles = any(step_type in step_types for step_type in (Failover, Replicate, Detach))
     if measures_slots or changes_roles:
         common += _FAILOVER
     if run.members.leaving.leavers or any(step.changes_id for step in detaches):
@@ -96,6 +92,10 @@ def needed_permissions(run: Run, goal: Goal, *, unserved: bool) -> Iterator[tupl
         common += _COPY_FUNCTIONS
     if measures_slots:
         common += _MEASURE_SLOTS
+    # Redis needs no job permissions: if the user may not start migration tasks, slots are copied instead.
+    valkeys = (view for view in views.values() if view.kind == "valkey")
+    # A node supports jobs if nothing would prevent an atomic move between two nodes just like it.
+    job_nodes = {view.name for view in valkeys if not non_atomic_reason(source=view, target=view)}
     all_support_jobs = job_nodes == views.keys()
     moves_without_jobs = may_move_slots and not all_support_jobs
     if copies_keys or moves_without_jobs:
