@@ -28,7 +28,7 @@ class CatchUp:
     def __init__(self, max_pause: float, now: float) -> None:
         self._max_pause = max_pause
         self._needed_seconds = inf
-        self._least_seconds = inf
+        self._seconds_when_shrunk = inf
         self._shrunk_at = now
         self._rounds_since_shrunk = 0
 
@@ -39,8 +39,8 @@ class CatchUp:
         """
         self._needed_seconds = seconds + sum(slow_keys.values())
         self._rounds_since_shrunk += 1
-        if self._needed_seconds < _SHRUNK_SHARE * self._least_seconds:
-            self._least_seconds = self._needed_seconds
+        if self._needed_seconds < _SHRUNK_SHARE * self._seconds_when_shrunk:
+            self._seconds_when_shrunk = self._needed_seconds
             self._shrunk_at = now
             self._rounds_since_shrunk = 0
 
@@ -60,13 +60,13 @@ def _or_longer_pause(round_seconds: float, max_pause: float) -> str:
     The suggestion is doubled, because the next run's rounds may take twice as long.
     """
     needed_pause = round_seconds / ROUND_SHARE
-    seconds = ceil(2 * max(needed_pause, max_pause))
-    return f", or add --max-pause {seconds}" if seconds <= LONGEST_PAUSE else ""
+    suggested_pause = ceil(2 * max(needed_pause, max_pause))
+    return f", or add --max-pause {suggested_pause}" if suggested_pause <= LONGEST_PAUSE else ""
 
 
 def distance_refusal(source_seconds: float, target_seconds: float, max_pause: float) -> Problem | None:
     """Return a refusal if the round trips to both sides alone would make a round too slow."""
-    round_seconds = 2 * (source_seconds + target_seconds)
+    round_seconds = 2 * (source_seconds + target_seconds)  # assume two round trips to each side
     if round_seconds <= ROUND_SHARE * max_pause:
         return None
     message = (

@@ -94,12 +94,13 @@ class Feed:
             # Take twice the bytes that the next command is known to need. Otherwise, a huge command would be
             # parsed again for each of its words.
             size = max(2 * min_command_bytes, _PARSE_BYTES)
-            piece = data[position : position + size]
-            values, ends_in_piece, missing_bytes = parse_values(piece)
+            portion = data[position : position + size]
+            values, ends_in_portion, missing_bytes = parse_values(portion)
             commands = cast("list[list[bytes]]", values)
-            ends = [self.parsed + end for end in ends_in_piece]
-            starts = [self.parsed, *ends]  # the last entry is where the next, incomplete command starts
-            self._needed_offset = self.parsed + len(piece) + missing_bytes
+            ends = [self.parsed + end for end in ends_in_portion]
+            # `starts` has one entry more than `ends`: the start of the next, incomplete command.
+            starts = [self.parsed, *ends]
+            self._needed_offset = self.parsed + len(portion) + missing_bytes
             self.parsed = starts[-1]
             yield list(zip(commands, starts, ends, strict=False))
         unparsed = data[self.parsed - data_start_offset :]

@@ -62,7 +62,7 @@ class Follower:
     async def collect(self) -> None:
         """Extend the backlog until it has every write that the source has acknowledged so far."""
         name = self._origin.view.name
-        [info] = await self._ask("INFO", [_INFO_REPLICATION])
+        [info] = await self._ask_source("INFO", [_INFO_REPLICATION])
         await self._feed.wait_for(_replication_offset(info))
         try:
             for portion in self._feed.commands():
@@ -126,7 +126,7 @@ class Follower:
         queued = [*encode_per_key(["DUMP"], keys), _INFO_REPLICATION]
         commands = [encode_command(b"MULTI"), *queued, encode_command(b"EXEC")]
         # A server that is over its maxmemory may refuse to queue commands.
-        replies = await self._ask("EXEC", commands, ignore="^OOM|^EXECABORT")
+        replies = await self._ask_source("EXEC", commands, ignore="^OOM|^EXECABORT")
         # The reply to MULTI comes first, then one QUEUED per command, and then the elements of EXEC's reply.
         exec_start = 1 + len(queued)
         *dumps, info = replies[exec_start:]
@@ -176,22 +176,25 @@ class Follower:
             encode_command(command, key) for command, key in zip(length_commands, keys, strict=True)
         ]
         clocks = await self._writer.clocks_for(self._origin)
+        # If the clocks differ, copy the remaining TTLs instead of the absolute expiry times.
         ttl_query = "PTTL" if clocks.skews else self._origin.expiry_command
+        expire_command = b"PEXPIRE" if ttl_query == "PTTL" else b"PEXPIREAT"
         ttl_queries = encode_per_key([ttl_query], keys)
         source_replies, target_lengths = await asyncio.gather(
-            self._ask("read", [*length_queries, *ttl_queries]),
+            self._ask_source("read", [*length_queries, *ttl_queries]),
             self._target.ask("read", slots, length_queries),
         )
         source_lengths = source_replies[: len(keys)]
         expiries = cast("list[int]", source_replies[len(keys) :])
         rows = zip(keys, source_lengths, target_lengths, expiries, strict=False)
         for key, source_length, target_length, expiry in rows:
-            if expiry != MISSING and source_length != target_length:
+            if expiry == MISSING:  # the source no longer has the key, so `_set_ttls` deletes it
+                continue
+            if source_length != target_length:
                 message = f"the key {quoted_key(key)} has a different length on the target."
                 raise NodeFailed(differing_problem(message))
         streams = [key for key, command in zip(keys, length_commands, strict=True) if command == b"XLEN"]
         await self._copy_read_counts(streams)
-        expire_command = b"PEXPIRE" if ttl_query == "PTTL" else b"PEXPIREAT"
         await self._set_ttls(expire_command, keys, slots, expiries)
 
     async def _set_ttls(
@@ -217,8 +220,8 @@ class Follower:
 
         Replaying is not enough, because some servers do not replicate these counts.
         """
-        lacks_read_counts = any(view.version.major < 7 for view in self._writer.views.primaries)
-        if not streams or lacks_read_counts:
+        target_lacks_read_counts = any(view.version.major < 7 for view in self._writer.views.primaries)
+        if not streams or target_lacks_read_counts:
             return
         queries = b"".join(encode_per_key(["XINFO GROUPS"], streams))
         with self._origin.rewording_errors():
@@ -230,7 +233,9 @@ class Follower:
                 replays.append(([key], words))
         await self._replay(replays)
 
-    async def _ask(self, label: str, commands: Sequence[bytes], ignore: str = "^WRONGTYPE") -> list[RawReply]:
+    async def _ask_source(
+        self, label: str, commands: Sequence[bytes], ignore: str = "^WRONGTYPE"
+    ) -> list[RawReply]:
         source = await self._reader.connect()
         with self._origin.rewording_errors():
             replies = await source.ask(label, b"".join(commands), len(commands))

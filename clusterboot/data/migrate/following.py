@@ -211,10 +211,10 @@ class Following:
         if libraries == self._libraries:
             return
         for view in self._target.views.primaries:
-            for name in self._libraries.keys() - libraries.keys():
-                replies = await session.fleet.ask(view.name, ("FUNCTION", "DELETE", name))
+            for deleted_library in self._libraries.keys() - libraries.keys():
+                replies = await session.fleet.ask(view.name, ("FUNCTION", "DELETE", deleted_library))
                 raise_errors(view.name, *replies, ignore="not found")
         loads_by_node = await plan_libraries(session, self._target.views, libraries, policy="replace")
-        for name, loads in loads_by_node.items():
-            await ask_or_raise(session.fleet, name, *loads)
+        for node, loads in loads_by_node.items():
+            await ask_or_raise(session.fleet, node, *loads)
         self._libraries = libraries

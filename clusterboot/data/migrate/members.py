@@ -154,7 +154,10 @@ async def refuse_missing_commands(session: LiveSession, views: Views, *, try_psy
 
 
 def as_refusals(code: str, problems: Sequence[Problem]) -> list[Problem]:
-    """Turn problems about denied or unknown commands into refusals with this `code`."""
+    """Turn problems about denied or unknown commands into refusals with this `code`.
+
+    If any command is unknown, return only a refusal for the first such command, which recommends `restore`.
+    """
     unknown = [problem for problem in problems if problem.cause is Cause.UNKNOWN_COMMAND]
     if unknown:
         return [needs_restore(code, unknown[0].message, unknown[0].node)]
@@ -171,14 +174,14 @@ async def successor_warnings(
     requests = [source_fleet.ask(source.name, ACL_LIST, *config_queries(source))]
     for view in targets:
         requests.append(fleet.ask(view.name, ACL_LIST, *config_queries(view)))
-    replies_by_node: list[list[Reply]] = await asyncio.gather(*requests)
-    setups = []
-    replies_by_name = {}
-    for view, replies in zip([source, *targets], replies_by_node, strict=True):
+    results: list[list[Reply]] = await asyncio.gather(*requests)
+    setups = []  # each node's view with its settings, and its users
+    replies_by_node = {}
+    for view, replies in zip([source, *targets], results, strict=True):
         acl_list, *config_replies = replies
         with_config = replace(view, config=parse_config(*config_replies))
         users = parse_users(as_strings(acl_list))
         setups.append((with_config, users))
-        replies_by_name[view.name] = replies
+        replies_by_node[view.name] = replies
     source_setup, *target_setups = setups
-    return [*successor_problems(source_setup, target_setups, used), *rejection_notes(replies_by_name)]
+    return [*successor_problems(source_setup, target_setups, used), *rejection_notes(replies_by_node)]

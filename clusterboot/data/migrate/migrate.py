@@ -125,8 +125,8 @@ class _Migration:
             self._following = following
             await cutover.check_source(attached=True)  # another run may have attached at the same time
             if request.discard:
-                latest = await members.read_roles(request.target, _owner_views(target))
-                raise_problems([refusals.busy_target_refusal(target.views, latest)])
+                target_now = await members.read_roles(request.target, _owner_views(target))
+                raise_problems([refusals.busy_target_refusal(before=target.views, after=target_now)])
             await cutover.begin()
             request.before_write()
             try:
@@ -210,7 +210,7 @@ class _Migration:
         self, source: Side, target: Side, commands: CommandTable, checked: Checked, stack: AsyncExitStack
     ) -> Following:
         session = self._session
-        live = self._request.source
+        source_session = self._request.source
         primaries = count_of(len(source.owners), "primary", "primaries")
         detail = f"waiting for {primaries} to send writes"
         session.begin_phase("attach", detail, activity="waiting for the source to fork")
@@ -221,15 +221,15 @@ class _Migration:
 
         async def attach(origin: Origin) -> None:
             try:
-                feed = await stack.enter_async_context(open_feed(live.fleet, origin.view))
+                feed = await stack.enter_async_context(open_feed(source_session.fleet, origin.view))
             except NodeFailed as failed:
-                if failed.problems[0].cause not in Cause.FORBIDDEN:
-                    raise NodeFailed(*map(live.reword, failed.problems)) from failed
-                raise error_from(members.as_refusals("cannot-follow", failed.problems)) from None
+                if failed.problems[0].cause in Cause.FORBIDDEN:
+                    raise error_from(members.as_refusals("cannot-follow", failed.problems)) from None
+                raise NodeFailed(*map(source_session.reword, failed.problems)) from failed
             backlog = Backlog(commands, self._big_keys)
             followers.append(Follower(origin, feed, backlog, session, writer, stack))
 
-        origins = [live.origin(view, view.me.slots) for view in source.owners]
+        origins = [source_session.origin(view, view.me.slots) for view in source.owners]
         await run_all(attach(origin) for origin in origins)
         return Following(session, source, target, followers, checked.inventory.libraries)
 
@@ -263,12 +263,13 @@ class _Migration:
         await following.catch_up(request.max_pause)
         following.warn_of_cross_slot_commands()  # the result is ignored, because the user is asked anyway
         session.begin_phase("follow", "ready to cut over", "following the source")
-        must_ask = True
-        while must_ask:  # if a new warning appears after the user has answered, ask again
+        while True:  # if a new warning appears after the user has answered, ask again
             async with following.in_background():
                 await request.confirm(following.progress)
             await following.collect()
-            must_ask = following.warn_of_cross_slot_commands()
+            has_new_warning = following.warn_of_cross_slot_commands()
+            if not has_new_warning:
+                return
 
 
 async def _look_at_members(session: LiveSession, *, is_source: bool) -> Side:
@@ -287,8 +288,8 @@ def _owner_views(side: Side) -> Views:
 async def undo(session: Session, source: LiveSession) -> MigrateResult:
     """Lift the fence on each source node that answers. If this raises, the error has a `partial_result`."""
     async with session.running(source, has_own_nodes=False):
-        keys = await live_source(source)
-        views, unreached = await keys.members()
+        deployment = await live_source(source)
+        views, unreached = await deployment.members()
         if views:
             # Only the first member needs this check. In a standalone source, the others are its replicas.
             first_member = next(iter(views.values()))
@@ -302,6 +303,7 @@ async def undo(session: Session, source: LiveSession) -> MigrateResult:
             calls = {name: command_calls(as_text(reply)) for name, reply in stats.items()}
             session.warn(refusals.saved_fence_warnings(calls))
     source.warn(refusals.still_fenced_warning(problem) for problem in unreached)
+    # Nothing was copied, but a result keeps the run's duration and warnings in `copy`.
     copy = RestoreResult(seconds=session.deadline.elapsed, warnings=tuple(session.warnings))
     unfenced = tuple(name for name in fenced if name not in fence.nodes)
     result = MigrateResult(copy=copy, fenced=bool(fence.nodes), unfenced=unfenced)

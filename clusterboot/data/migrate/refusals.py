@@ -112,8 +112,8 @@ def _other_databases(node: SourceNode) -> Problem | None:
         database = to_int(client.get("db", ""))
         is_subscriber = "P" in client.get("flags", "")
         if database != 0 and not is_subscriber:
-            user = f"the client {client.get('addr')}"
-            return _other_databases_problem(view.name, others=[database], user=user, database_to_copy=0)
+            occupant = f"the client {client.get('addr')}"
+            return _other_databases_problem(view.name, [database], occupant, database_to_copy=0)
     return None
 
 
@@ -125,11 +125,14 @@ def database_refusal(name: str, used: Collection[int], user: str = "keys") -> Pr
     others = sorted(set(used) - {0})
     if not others:
         return None
-    return _other_databases_problem(name, others=others, user=user, database_to_copy=min(used))
+    return _other_databases_problem(name, others, occupant=user, database_to_copy=min(used))
 
 
-def _other_databases_problem(name: str, *, others: list[int], user: str, database_to_copy: int) -> Problem:
-    message = f"{name} has {user} in {describe_databases(others)}, whose writes the cutover would stop too."
+def _other_databases_problem(
+    name: str, others: list[int], occupant: str, *, database_to_copy: int
+) -> Problem:
+    databases = describe_databases(others)
+    message = f"{name} has {occupant} in {databases}, whose writes the cutover would stop too."
     hint = "keep only database 0 on this server. Or stop the writers, and copy only one database:"
     options = ("--database", str(database_to_copy))
     return needs_restore("other-databases", message, name, hint=hint, restore_options=options)
@@ -156,7 +159,7 @@ def obstacle_problem(name: str, command: bytes, database: int) -> Problem:
         message = f"{name} ran {shown} during the migration."
         return node_problem("source-changed", message, name, hint=CHECK_SOURCE)
     if database != 0:
-        return _other_databases_problem(name, others=[database], user="keys", database_to_copy=0)
+        return _other_databases_problem(name, [database], occupant="keys", database_to_copy=0)
     return _unfollowable(name, [shown])
 
 
@@ -273,7 +276,7 @@ def _lasting_keys(views: Iterable[View]) -> tuple[int, int]:
         return sum(int(count) for name, count in fields if name in names)
 
     without_ttl = total("keys") - total("expires")
-    volatile_hashes = total("subexpiry", "keys_with_volatile_items")
+    volatile_hashes = total("subexpiry", "keys_with_volatile_items")  # Redis's field, and Valkey's
     return without_ttl, volatile_hashes
 
 
@@ -286,14 +289,14 @@ def count_problem(
     after the last copy, because it may still evict keys. `unserved` is the number of keys that a node holds
     in another node's slots. The counts may differ by that many.
     """
-    most, source_hashes = _lasting_keys(source_before)
-    least, _ = _lasting_keys(source_after)
+    on_source_before, source_hashes = _lasting_keys(source_before)
+    on_source_after, _ = _lasting_keys(source_after)
     on_target, target_hashes = _lasting_keys(target)
     slack = source_hashes + target_hashes + unserved
-    if least - slack <= on_target <= most + slack:
+    if on_source_after - slack <= on_target <= on_source_before + slack:
         return None
     return differing_problem(
-        f"the target has {on_target:,} keys without a TTL, but the source has {least:,}."
+        f"the target has {on_target:,} keys without a TTL, but the source has {on_source_after:,}."
     )
 
 

@@ -21,14 +21,24 @@ def successor_problems(
     A value that is unknown causes no warning.
     """
     source_view, source_users = source
-    source_settings = settings_of(source_view)
+    yield from _setting_warnings(source_view, [view for view, _ in targets])
+    yield from _user_warnings(source_users, targets, used)
+
+
+def _setting_warnings(source: View, targets: Sequence[View]) -> Iterator[Problem]:
+    source_settings = settings_of(source)
     gaps = []
-    for view, _ in targets:
+    for view in targets:
         for gap in _setting_gaps(source_settings, settings_of(view)):
             gaps.append((gap, view.name))
     for (verb, rest), names in group_pairs(gaps).items():
         message = f"unlike the source, {with_verb(names, verb)} {rest}."
         yield warning("settings-differ", message, names[0], hint=_HINT)
+
+
+def _user_warnings(
+    source_users: Users, targets: Sequence[tuple[View, Users]], used: Collection[str]
+) -> Iterator[Problem]:
     faults = []
     for view, users in targets:
         if not users:  # this node's users are unknown
@@ -39,6 +49,7 @@ def successor_problems(
             if user in used and fault is not Lockout.OTHER_PASSWORD:
                 faults.append(((user, fault), view.name))
     for (user, fault), names in group_pairs(faults).items():
+        # A `Lockout` is a verb phrase, such as "lacks" or "has disabled".
         message = f"{with_verb(names, fault)} the user {user}, which clients are using on the source."
         yield warning("users-differ", message, names[0], hint=_HINT)
 

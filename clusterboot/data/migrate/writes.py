@@ -29,6 +29,7 @@ _REPLAYABLE = {
     b"XLEN": b"XADD XDEL XTRIM XACK XCLAIM XGROUP XSETID XDELEX XACKDEL",
     b"STRLEN": b"APPEND SETRANGE SETBIT BITFIELD",
 }
+# For each replayable command, the command that returns the length of its key. For example, LPUSH has LLEN.
 LENGTH_COMMANDS: dict[bytes, bytes] = {}
 for _length_command, _names in _REPLAYABLE.items():
     for _name in _names.split():
@@ -141,9 +142,11 @@ def plain_form(name: bytes, words: Words, key: bytes) -> tuple[bytes, Words]:
             start += 1
         # The words from `start` on may be: MAXLEN|MINID = threshold LIMIT count
         limit_index = start + 3
-        is_trimming = len(words) > limit_index and words[start].isalpha()
-        is_exact = is_trimming and words[start + 1] == b"="
-        if is_exact and words[limit_index].upper() == b"LIMIT":
+        if len(words) <= limit_index:
+            return name, words
+        is_trimming = words[start].isalpha()  # MAXLEN or MINID, as opposed to an entry's ID
+        is_exact = words[start + 1] == b"="
+        if is_trimming and is_exact and words[limit_index].upper() == b"LIMIT":
             return name, [*words[:limit_index], *words[limit_index + 2 :]]  # without LIMIT and its count
     return name, words
 

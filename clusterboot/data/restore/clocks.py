@@ -62,7 +62,7 @@ async def _read_clock(fleet: Asker, name: str) -> Clock:
     end_ms = 1000 * time.time()
     half_round_trip = abs(end_ms - start_ms) / 2
     microseconds = to_int(fields.get("server_time_usec", ""))
-    if not microseconds:  # the server does not tell its time
+    if not microseconds:  # the server does not tell its time, so its clock never counts as different
         return Clock(ahead=0, error=inf)
     # Assume that the server read its clock halfway through the round trip.
     server_ms = microseconds / 1000

@@ -154,6 +154,7 @@ def _unpack_header(data: bytes) -> bytes:
             if length == 7:  # the next byte has the rest of the length
                 length += next(stream, 0)
             length += 2
+            # The low five bits of `control` belong to the distance too, but they are 0 this near the start.
             distance = 1 + next(stream, 0)
             # The run to copy may be longer than `distance`. It then wraps around, and repeats those bytes.
             repeated = output[-distance:] * length
@@ -196,6 +197,7 @@ def common_footer(dump: bytes) -> bytes:
 def _footer_change(rdb_format: bytes) -> int:
     """Return the bits of a footer that flip if this format is replaced by the common one."""
     format_change = int.from_bytes(rdb_format, "little") ^ COMMON_FORMAT
+    # A CRC is linear, so the bits that flip in it are the CRC of the bits that flip in the format.
     footer_only = with_footer(value=b"", rdb_format=format_change)
     return int.from_bytes(footer_only)
 

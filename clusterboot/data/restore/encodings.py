@@ -56,11 +56,11 @@ def lower_limits(target: Mapping[str, int], source: Mapping[str, int]) -> dict[s
 
     If the source's settings are unknown (`source` is empty), return all of the target's member limits.
     """
+    source_is_unknown = not source
     limits = {}
     for name in _MEMBER_LIMITS:
         if name not in target:
             continue
-        source_is_unknown = not source
         # A source that lacks a setting has no values in that encoding.
         is_lower = name in source and target[name] < source[name]
         if source_is_unknown or is_lower:
@@ -73,8 +73,8 @@ async def sizes_on_target(batch: Batch, sizes: list[int], limits: Mapping[str, i
     if not limits:
         return sizes
     # A member takes two bytes or more, so a key up to this size cannot exceed any limit.
-    min_bytes = 2 * min(limits.values())
-    large = batch.only([size > min_bytes for size in sizes])
+    max_small_bytes = 2 * min(limits.values())
+    large = batch.only([size > max_small_bytes for size in sizes])
     kinds = await large.texts("TYPE")
     encodings = await large.texts("OBJECT ENCODING")
     key_settings = []  # the name of the limit that applies to each large key

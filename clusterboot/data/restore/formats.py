@@ -52,17 +52,18 @@ async def dump_format_refusal(fleet: Asker, origin: Origin, views: Views) -> Pro
 
 
 async def _format_refusal(fleet: Asker, written: RdbFormat, source: str, views: Views) -> Problem | None:
-    non_reading_nodes = non_readers(written, views)
-    if not non_reading_nodes:
+    unable_by_default = non_readers(written, views)
+    if not unable_by_default:
         return None
-    unable = [view for view in non_reading_nodes if not readable_if_relaxed(written, view)]
-    if unable:
-        view = unable[0]
+    unable_even_if_relaxed = [view for view in unable_by_default if not readable_if_relaxed(written, view)]
+    if unable_even_if_relaxed:
+        view = unable_even_if_relaxed[0]
         message = f"{view.name} runs {server_title(view)}, which cannot read {source}."
         hint = (
             "restore into a cluster that runs the same server as the source, in the same or a newer version"
         )
         return refusal("versions-cannot-load", message, view.name, hint=hint)
+    # The target can read the format, but only if its version check is relaxed.
     for view in slot_owners(views):
         is_strict = await _is_strict(fleet, view)
         if is_strict:
@@ -109,16 +110,16 @@ def choose_loader(
         local_format = rdb_format_of(local)
         settings = loader_settings(encodings, local)
         foreign_files = [file for file in files if not rdb_readable(file.format, local_format)]
-        too_recent = [file for file in foreign_files if not readable_if_relaxed(file.format, local)]
-        unable = non_readers(local_format, views)
+        too_recent_files = [file for file in foreign_files if not readable_if_relaxed(file.format, local)]
+        unable = non_readers(local_format, views)  # the target nodes that cannot read this server's dumps
         if target_is_relaxed:
             unable = [view for view in unable if not readable_if_relaxed(local_format, view)]
-        if too_recent:
-            reasons.append(f"the local {binary.title} cannot load {too_recent[0].path}")
+        if too_recent_files:
+            reasons.append(f"the local {binary.title} cannot load {too_recent_files[0].path}")
         elif unable:
             node = unable[0]
             reasons.append(f"the local {binary.title} writes a format that {server_title(node)} cannot read")
-        elif foreign_files:
+        elif foreign_files:  # it loads these only with a relaxed version check
             if fallback is None:
                 fallback = Loader(binary, {**settings, VERSION_CHECK: "relaxed"})
         else:
