@@ -53,7 +53,7 @@ class Router:
         self._update_owners(views)
 
     def _update_owners(self, views: Views) -> None:
-        # If two nodes claim a slot, the higher epoch wins.
+        # If two nodes claim a slot, the one with the higher epoch comes last, and so it wins.
         for view in sorted(views.primaries, key=lambda view: view.me.epoch):
             for low, high in view.me.slots.ranges:
                 end = high + 1
@@ -69,15 +69,15 @@ class Router:
         """
         replies = await self.ask_once(label, slots, commands)
         while any_rejected(replies):
-            indexes = [index for index, reply in enumerate(replies) if _is_retryable(reply)]
-            if not indexes:
+            retry_indexes = [index for index, reply in enumerate(replies) if _is_retryable(reply)]
+            if not retry_indexes:
                 break
-            retry_slots = [slots[index] for index in indexes]
-            retry_commands = [commands[index] for index in indexes]
-            first_error = replies[indexes[0]]
+            retry_slots = [slots[index] for index in retry_indexes]
+            retry_commands = [commands[index] for index in retry_indexes]
+            first_error = replies[retry_indexes[0]]
             await self._wait_for(Slots.from_numbers(retry_slots), first_error)
             retried = await self.ask_once(label, retry_slots, retry_commands)
-            for index, reply in zip(indexes, retried, strict=True):
+            for index, reply in zip(retry_indexes, retried, strict=True):
                 replies[index] = reply
         if self._session.waiting:  # clear the note that `_wait_for` has shown
             self._session.waiting = ""

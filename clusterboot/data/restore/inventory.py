@@ -90,6 +90,7 @@ class Inventory:
         self._command_with = options.command_with
         owners = slot_owners(views)
         self._growth_matters = self._dry_run or any(_maxmemory(view) for view in owners)
+        # A key that the target already has adds less memory, or none.
         self._must_ask_target = self._growth_matters and any(view.key_count for view in owners)
         self._routers = Routers(session, views)
         self.encodings = encodings
@@ -102,7 +103,7 @@ class Inventory:
         self.needed_bytes: Counter[str] = Counter()
         self.libraries: dict[str, Library] = {}
         self.source_databases: set[int] = set()
-        self._sent_bytes: Counter[str] = Counter()
+        self._sent_bytes: Counter[str] = Counter()  # the RESTORE commands that each primary will get
         self._key_hashes_by_source: dict[Source, set[int]] = {}
         self._skipped_by_source: dict[Source, _SkippedFile] = {}
         self._warned_of_clocks = False
@@ -130,13 +131,17 @@ class Inventory:
         limits, values_will_grow = await self._find_lower_limits(origins[0])
         needs_types = any(self.checks.needs_types(origin) for origin in origins)
         must_measure = self._dry_run or may_overlap or values_will_grow or needs_types
-        if not must_measure:
-            # Avoid measuring the keys if possible, because that scan would take a third of the run.
-            skipped = await self._try_skipping(source, origins, counts.total())
-            if skipped:
-                self.keys += counts.total()
-                return
-        await self._add_keys(source, origins, limits, may_overlap=may_overlap)
+        # Avoid measuring the keys if possible, because that scan would take a third of the run.
+        if must_measure:
+            is_skipped = False
+        elif isinstance(source, FileSource):
+            is_skipped = await self._try_skipping_file(source, origins, counts.total())
+        else:
+            is_skipped = self._fits_easily(origins)
+        if is_skipped:
+            self.keys += counts.total()
+        else:
+            await self._add_keys(source, origins, limits, may_overlap=may_overlap)
 
     async def _count_keys(self, source: Source, origins: Sequence[Origin]) -> Counter[int]:
         """Return the number of selected keys in each of a source's databases."""
@@ -202,14 +207,16 @@ class Inventory:
         is_certain = bool(source_encodings) and bool(limits)
         return limits, is_certain
 
-    async def _try_skipping(self, source: Source, origins: Sequence[Origin], keys: int) -> bool:
-        """Return whether a source's keys need not be measured. If so, and it is a file, record the file."""
+    def _fits_easily(self, origins: Sequence[Origin]) -> bool:
+        """Return whether every primary has room for twice the data of a whole live source."""
         targets = slot_owners(self._views)
         size = sum(data_size(origin.view.info) for origin in origins)
-        if not isinstance(source, FileSource):
-            # Measuring means reading a live source twice, so skip it if its keys easily fit on any primary.
-            return all(free_memory(view) - backlog_headroom(view) >= 2 * size for view in targets)
+        return all(free_memory(view) - backlog_headroom(view) >= 2 * size for view in targets)
+
+    async def _try_skipping_file(self, source: FileSource, origins: Sequence[Origin], keys: int) -> bool:
+        """Return whether a file's keys need not be measured. If so, record the file as skipped."""
         [origin] = origins
+        size = data_size(origin.view.info)
         loaded = await source.load()
         largest = loaded.max_key_bytes
         if largest > self.checks.max_harmless_bytes():
@@ -243,7 +250,7 @@ class Inventory:
         while self._skipped_by_source:
             source, file = self._skipped_by_source.popitem()
             self._session.begin_phase("check", source.name, f"reading {source.name}")
-            self.keys -= file.keys
+            self.keys -= file.keys  # `_add_keys` counts them again
             origins = await source.origins()
             await self._add_keys(source, origins, limits={}, may_overlap=False)
 
@@ -279,7 +286,7 @@ class Inventory:
         self.checks.refuse_unreadable()
         self.keys += keys
         self.outdated += totals.outdated
-        self.expired += max(0, totals.keys - keys)
+        self.expired += max(0, totals.keys - keys)  # a key that was counted but not measured has expired
         correction = self._correction(source, origins, totals, keys=keys, measured_bytes=measured_bytes)
         for name, size in needed.items():
             self.needed_bytes[name] += int(size * correction)
@@ -293,10 +300,12 @@ class Inventory:
         """
         # MEMORY USAGE omits the server's tables and only samples big values, so take the total from INFO.
         size = sum(data_size(origin.view.info) for origin in origins)
-        keys_in_info = max(1, keys + totals.outdated)
-        total = keys * size / keys_in_info  # without the share of the outdated keys
+        total: float
         if self._session.selection.is_partial:  # INFO is of no use, because it includes unselected keys
             total = measured_bytes + keys * _TABLE_BYTES
+        else:
+            keys_in_info = max(1, keys + totals.outdated)
+            total = keys * size / keys_in_info  # without the share of the outdated keys
         total += keys * _SLOT_INDEX_BYTES
         correction = max(1.0, total / max(1, measured_bytes))
         if isinstance(source, FileSource) and not self.encodings:

@@ -67,6 +67,7 @@ class KeyChecks:
         return min(max_quick_bytes, self._max_copied_bytes())
 
     def _max_copied_bytes(self) -> float:
+        """Return the target's limit for one value, or less if this machine cannot hold such a dump."""
         spare = spare_memory()
         if spare is None:
             return self._max_value_bytes
@@ -186,13 +187,14 @@ def _big_key_refusal(key: bytes, size: int, limits: SizeLimits) -> Problem:
     # The hint raises each limit to at least its default, because larger keys may follow.
     with_margin = size * 5 // 4
     needed = {setting: max(with_margin, default) for setting, default in target_checks.SIZE_DEFAULTS.items()}
-    too_low: SizeLimits = {}
-    raised: SizeLimits = {}
+    old_limits: SizeLimits = {}  # only those that are too low
+    new_limits: SizeLimits = {}
     for name, node_limits in limits.items():
-        too_low[name] = {setting: value for setting, value in node_limits.items() if value < needed[setting]}
-        raised[name] = {setting: needed[setting] for setting in too_low[name]}
-    raise_lines = config_set_lines(raised)
-    reset_lines = config_set_lines(too_low)
+        too_low = {setting: value for setting, value in node_limits.items() if value < needed[setting]}
+        old_limits[name] = too_low
+        new_limits[name] = {setting: needed[setting] for setting in too_low}
+    raise_lines = config_set_lines(new_limits)
+    reset_lines = config_set_lines(old_limits)
     shown = (*raise_lines, "after the restore, set them back:", *reset_lines)
     problem = refusal("key-too-big", message)
     return problem.with_hint("raise their limits:", commands=raise_lines, extra_lines=shown)

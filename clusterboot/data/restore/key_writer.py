@@ -59,6 +59,7 @@ def _restore_commands(values: Values, *options: bytes, foreign: bool = False) ->
         bodies = (memoryview(dump)[:-FOOTER_BYTES] for dump in dumps)
         footers = map(common_footer, dumps)
         ends = map(add, footers, ends)  # each footer, followed by the usual end
+    # A row is one command: RESTORE, the key's length, the key, the TTL, the dump's length, the dump, the end.
     rows = zip(repeat(start), bulk_headers(keys), keys, ttls, bulk_headers(dumps), bodies, ends, strict=False)
     if max(map(len, dumps), default=0) <= _MAX_JOINED_DUMP_BYTES:
         return list(map(b"".join, rows))
@@ -122,7 +123,7 @@ class KeyWriter:
         totals = await source.for_each_batch(self._write, max_batch_keys(self.views))
         done = self.keys + self.kept - done_before
         self.outdated += totals.outdated
-        self.expired += max(0, totals.keys - done)
+        self.expired += max(0, totals.keys - done)  # a key that was neither written nor kept has expired
 
     def report(self, expected: int = 0) -> None:
         """Report progress against the `expected` number of keys, or as complete if none is given."""
@@ -133,6 +134,7 @@ class KeyWriter:
         self._session.report(progress)
 
     async def _write(self, batch: Batch) -> None:
+        """Read and write one batch of a scan, part by part."""
         target = self._routers.for_worker(batch.reader.stack, batch.database)
         parts = await batch.scan.split_batch(batch)
         for part in parts:
@@ -144,9 +146,9 @@ class KeyWriter:
         async def send(part: Values) -> None:
             await self._restore(reader.origin, target, part, b"REPLACE")
 
-        await self._write_values(reader, target, values, send)
+        await self._check_and_send(reader, target, values, send)
 
-    async def _write_values(
+    async def _check_and_send(
         self, reader: KeyReader, target: Router, values: Values, send: Callable[[Values], Awaitable[None]]
     ) -> tuple[Values, Clocks | None]:
         """Check the values, and pass them to `send`.
@@ -176,10 +178,10 @@ class KeyWriter:
 
     async def _write_part(self, batch: Batch, target: Router) -> None:
         async def send(part: Values) -> None:
-            await self._send(batch.origin, target, part)
+            await self._restore_by_policy(batch.origin, target, part)
 
         source_values = await batch.values()
-        values, clocks = await self._write_values(batch.reader, target, source_values, send)
+        values, clocks = await self._check_and_send(batch.reader, target, source_values, send)
         # `zip` stops at its shortest list, so this takes only the first keys.
         first_values = zip(values.slots[:_SAMPLES_PER_BATCH], values.keys, values.expiry, strict=False)
         keys_without_ttl = {slot: key for slot, key, at in first_values if at == -1}
@@ -199,7 +201,7 @@ class KeyWriter:
             self._clocks_by_origin[name] = await compare_clocks(self._session.fleet, self.views, origin)
         return self._clocks_by_origin[name]
 
-    async def _send(self, origin: Origin, target: Router, values: Values) -> None:
+    async def _restore_by_policy(self, origin: Origin, target: Router, values: Values) -> None:
         # Try without REPLACE first, in order to count the keys that already exist.
         existing = await self._restore(origin, target, values)
         if self._policy == "replace":

@@ -73,14 +73,15 @@ async def _try_loading(session: Session, view: View, name: str, library: Library
     The library runs under another name and then fails on purpose, so the node discards it.
     """
     header, _, code = library.script.partition("\n")
-    if header.lower().startswith("#!lua "):
-        script = f"#!lua name=clusterboot_probe\n(function(...) {code}\nend)() {_UNDEFINED_FUNCTION}()"
-        [reply] = await session.fleet.ask(view.name, ("FUNCTION", "LOAD", script))
-        if isinstance(reply, Rejected) and _UNDEFINED_FUNCTION not in reply:
-            raise_errors(view.name, reply, ignore="^ERR ")  # only an ERR is the library's fault
-            message = f"{view.name} cannot load the library {name}: {reply[:MAX_SHOWN_LENGTH]}"
-            hint = "load an adapted library of that name on all primaries, and use '--existing keep'"
-            raise Refused(refusal("functions-differ", message, view.name, hint=hint))
+    if not header.lower().startswith("#!lua "):
+        return
+    script = f"#!lua name=clusterboot_probe\n(function(...) {code}\nend)() {_UNDEFINED_FUNCTION}()"
+    [reply] = await session.fleet.ask(view.name, ("FUNCTION", "LOAD", script))
+    if isinstance(reply, Rejected) and _UNDEFINED_FUNCTION not in reply:  # not the intended failure
+        raise_errors(view.name, reply, ignore="^ERR ")  # only an ERR is the library's fault
+        message = f"{view.name} cannot load the library {name}: {reply[:MAX_SHOWN_LENGTH]}"
+        hint = "load an adapted library of that name on all primaries, and use '--existing keep'"
+        raise Refused(refusal("functions-differ", message, view.name, hint=hint))
 
 
 def _conflict_refusal(name: str, other: str, nodes: list[str]) -> Problem:

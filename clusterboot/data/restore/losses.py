@@ -54,6 +54,7 @@ async def confirm_keys(session: Session, writer: KeyWriter, flushes: dict[str, i
     after = await look_at_shards(session)
     gained_slots = {view.name: view.me.slots - _shard_slots(view, before) for view in slot_owners(after)}
     new_owners = {name for name, slots in gained_slots.items() if slots and name in before}
+    # Restored keys are on the nodes that were written to, and on those that have taken over slots since.
     holders = sorted(writer.receivers | new_owners)
     losses: list[Problem] = []
     for name in holders:
@@ -70,13 +71,13 @@ async def confirm_keys(session: Session, writer: KeyWriter, flushes: dict[str, i
         flush_warning = flush_problem(flushed)._replace(exit=Exit.DONE)
         session.warn([flush_warning])
     moved = union(gained_slots.values())
-    missing -= writer.short_lived  # these may have expired on arrival
-    await _warn_of_gaps(session, writer, after, missing, moved)
+    unexplained = missing - writer.short_lived  # the short-lived keys may have expired on arrival
+    await _warn_of_gaps(session, writer, after, missing=unexplained, moved=moved)
     behind = await confirm_replicas(session, before, after)
-    with_replicas: set[str] = set()
+    holders_and_replicas: set[str] = set()
     for holder in holders:
-        with_replicas.update(after.shard_of(after[holder]))
-    return after.only(with_replicas.difference(behind))
+        holders_and_replicas.update(after.shard_of(after[holder]))
+    return after.only(holders_and_replicas.difference(behind))
 
 
 async def _warn_of_gaps(
@@ -156,7 +157,7 @@ async def confirm_replicas(session: Session, before: Views, after: Views) -> lis
         caught_up = await catches_up_within(session.fleet, owner, replica, _CATCH_UP_SECONDS)
         if not caught_up:
             return False
-        with suppress(NodeFailed):
+        try:
             latest = await with_fresh_info(session.fleet, replica)
             earliest = before.get(replica.name, replica)  # it may have joined during the copy
             if increase(earliest, latest, *DRIFT_COUNTERS):
@@ -164,8 +165,9 @@ async def confirm_replicas(session: Session, before: Views, after: Views) -> lis
                 session.warn([drift_warning(finding, replica)])
             else:
                 await check_replica_keys(session, owner, replica)  # only for its warning
-            return True
-        return False  # a node stopped answering, so the replica's keys are unconfirmed
+        except NodeFailed:  # a node stopped answering, so the replica's keys are unconfirmed
+            return False
+        return True
 
     pairs = [(owner, replica) for owner in slot_owners(after) for replica in replicas_of(owner, after)]
     with session.deadline.extended(_CATCH_UP_SECONDS):

@@ -58,37 +58,47 @@ class MemoryGuard:
         needed = self._rough_bound(target, values)
         if not needed:  # the rough bound does not easily fit, or no receiver has a maxmemory
             needed = self._worst_case(target, values)
-        if not self._exclusive_turn.locked():
-            self._in_flight_bytes += needed
-            try:
-                # Copy the totals before asking for INFO. A batch that ends during the query is subtracted
-                # from the totals, but the reply may not include its memory yet.
-                in_flight = self._in_flight_bytes.copy()
-                free = await self._free_memory(needed)
-                if all(in_flight[name] <= free[name] for name in needed):
-                    await send(values)
-                    return
-            finally:
-                self._in_flight_bytes -= needed
+        if await self._try_sending_with_others(values, needed, send):
+            return
         async with self._exclusive_turn:
+            # The counter drops the nodes that reach 0, so it is empty once no batch is in flight.
             while self._in_flight_bytes:  # noqa: ASYNC110 - any of several batches may be the last
                 await asyncio.sleep(FAST_POLL_SECONDS)
             await self._write_in_parts(target, values, send)
+
+    async def _try_sending_with_others(
+        self, values: Values, needed: Counter[str], send: Callable[[Values], Awaitable[None]]
+    ) -> bool:
+        """Send the values if their `needed` bytes fit beside the batches in flight. Return True if sent."""
+        if self._exclusive_turn.locked():
+            return False
+        self._in_flight_bytes += needed
+        try:
+            # Copy the totals before asking for INFO. A batch that ends during the query is subtracted from
+            # the totals, but the reply may not include its memory yet.
+            in_flight = self._in_flight_bytes.copy()
+            free = await self._free_memory(needed)
+            fits = all(in_flight[name] <= free[name] for name in needed)
+            if fits:
+                await send(values)
+            return fits
+        finally:
+            self._in_flight_bytes -= needed
 
     async def _write_in_parts(
         self, target: Router, values: Values, send: Callable[[Values], Awaitable[None]]
     ) -> None:
         """Send as many values at a time as fit. No other batch may be in flight."""
         while values.keys:
-            receivers = self._worst_case(target, values).keys()
-            free = await self._free_memory(receivers)
+            limited_receivers = self._worst_case(target, values).keys()
+            free = await self._free_memory(limited_receivers)
             count = await self._count_fitting(target, values, free)
-            target_keeps_first_key = count == 0
-            await send(values.between(0, count))  # an empty part if the target keeps the first key
-            if target_keeps_first_key:
+            await send(values.between(0, count))  # this part may be empty
+            if count == 0:  # the target keeps its own key, so skip the first value
                 self.kept += 1
-                count = 1
-            values = values.between(count, len(values.keys))
+                values = values.between(1, len(values.keys))
+            else:
+                values = values.between(count, len(values.keys))
 
     def _rough_bound(self, target: Router, values: Values) -> Counter[str]:
         """Return an upper bound for `_worst_case` that is much cheaper to compute.

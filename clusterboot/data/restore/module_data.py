@@ -84,6 +84,7 @@ async def compaction_warning(origin: Origin, database: int, series: Sequence[byt
 
 
 def _may_have_rules(info: Reply) -> bool:
+    """Return whether a reply to TS.INFO shows compaction rules, or the command is denied or unknown."""
     if isinstance(info, Rejected):
         return info.denied_or_unknown
     names = as_strings(info)[::2]  # names and values alternate
@@ -103,7 +104,7 @@ async def search_index_warnings(fleet: Asker, target: View, origin: Origin) -> l
         [present] = await fleet.ask(target.name, ("FT._LIST",))
         lacking -= set(as_strings(present))
     # If the source refuses to list its indexes, only INFO can show that it has none.
-    has_listed = isinstance(listed, list)
+    has_listed = isinstance(listed, list)  # an error reply is not a list
     knows_indexes = has_listed or parse_fields(info).get("search_number_of_indexes") == "0"
     if knows_indexes and not lacking:
         return []

@@ -211,8 +211,8 @@ class Restore:
         writer.report()
         return writer
 
-    async def _check_target(self, views: Views, live: Sequence[Origin] = ()) -> None:
-        """Raise any problem of the target that forbids a restore. `live` are the live sources' servers."""
+    async def _check_target(self, views: Views, live_origins: Sequence[Origin] = ()) -> None:
+        """Raise any problem of the target that forbids a restore. `live_origins` only affect a hint."""
         session = self._session
         request = self._request
         await refuse_moving_slots(session.fleet, views)
@@ -222,9 +222,9 @@ class Restore:
         for file in file_by_format.values():
             problems.append(await formats.file_format_refusal(session.fleet, file, views))
         if not request.existing:
-            has_one_source = len(request.live_sources) == 1 and not request.files
-            sole_source_servers = live if has_one_source else ()
-            problems += target_checks.existing_keys_refusals(views, sole_source_servers, session.selection)
+            is_single_live_source = len(request.live_sources) == 1 and not request.files
+            origins_for_hint = live_origins if is_single_live_source else ()
+            problems += target_checks.existing_keys_refusals(views, origins_for_hint, session.selection)
         problems += target_checks.unwritable_problems(views)
         receivers = target_checks.receivers(views)
         # Skip the primaries that reject writes, because `unwritable_problems` has just reported them.
@@ -306,7 +306,7 @@ class Restore:
         request = self._request
         replaced = inventory.existing if request.existing == "replace" else 0
         kept = inventory.existing - replaced
-        distinct_loads: set[Command] = set()
+        distinct_loads: set[Command] = set()  # one per library, however many primaries load it
         for loads in functions.values():
             distinct_loads.update(loads)
         self._planned = self._planned._replace(

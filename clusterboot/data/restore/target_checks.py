@@ -46,14 +46,14 @@ def existing_keys_refusals(
     if not nonempty:
         return
     key_count = sum(view.key_count for view in nonempty)
-    first = nonempty[0].name
+    example_node = nonempty[0].name
     keys_phrase = "key, on" if key_count == 1 else "keys, some on"
-    message = f"the target already has {key_count:,} {keys_phrase} {first}."
+    message = f"the target already has {key_count:,} {keys_phrase} {example_node}."
     hint = "check that the target is the right cluster. Then add '--existing keep' to restore only the "
     hint += "keys that it lacks, or '--existing replace' to overwrite keys with the same name"
-    problem = refusal("target-has-keys", message, first, hint=hint)
-    is_empty_source = bool(source) and not any(origin.view.key_count for origin in source)
-    if not is_empty_source:
+    problem = refusal("target-has-keys", message, example_node, hint=hint)
+    source_may_have_keys = not source or any(origin.view.key_count for origin in source)
+    if source_may_have_keys:
         yield problem
         return
     source_name = source[0].source
@@ -103,8 +103,8 @@ async def missing_databases(
     raise_problems(await missing_permissions(fleet, needed))
     for view in receivers(views):
         # A node that has the highest database has all of them.
-        rejection = await select_rejection(fleet, view.name, extra_databases[-1])
-        if rejection is None:
+        has_highest = await select_rejection(fleet, view.name, extra_databases[-1]) is None
+        if has_highest:
             continue
         lacking = []
         for number in extra_databases:
