@@ -265,6 +265,13 @@ async def iter_keys(
             yield [key for key in batch if slot_of(key) in crowded]
 
 
+def restore_ttl(pttl: Reply) -> int:
+    """Convert a reply to PTTL into the TTL that RESTORE takes, for which 0 means no TTL."""
+    if not isinstance(pttl, int) or pttl < 0:
+        return 0
+    return max(1, pttl)  # PTTL replies 0 in a key's last millisecond
+
+
 async def add_missing_keys(
     fleet: Asker, name: str, database: int, keys: Sequence[str], values: Sequence[Reply]
 ) -> frozenset[str]:
@@ -280,9 +287,8 @@ async def add_missing_keys(
     for key, ttl, dump in zip(keys, ttls, dumps, strict=True):
         if dump is None:
             continue  # the key has expired
-        milliseconds = max(0, ttl) if isinstance(ttl, int) else 0  # for RESTORE, 0 means no TTL
         sent_keys.append(key)
-        commands.append(("RESTORE-ASKING", key, str(milliseconds), as_text(dump)))
+        commands.append(("RESTORE-ASKING", key, str(restore_ttl(ttl)), as_text(dump)))
     replies = await ask_in_db(fleet, name, database, *commands)
     raise_errors(name, *replies, ignore="^BUSYKEY")
     return frozenset(key for key, reply in zip(sent_keys, replies, strict=True) if reply == "OK")

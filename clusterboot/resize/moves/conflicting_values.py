@@ -123,7 +123,7 @@ class ConflictingValues:
                 "database": database,
                 "key": key,
                 "slot": slot_of(key),
-                "ttl": ttl if isinstance(ttl, int) and ttl > 0 else 0,  # as for RESTORE, 0 means no TTL
+                "ttl": node_keys.restore_ttl(ttl),
                 "node": view.name,
             }
             try:

@@ -311,9 +311,11 @@ async def _drop_keys(
         del_replies = await ask_per_key(fleet, node.name, database, "DEL", deletable)
         if 1 in del_replies:  # DEL replies 1 for a key that existed
             note_progress()
-        # Only a slot that has filled its batch can have more keys.
-        batch_sizes = Counter(slot_by_key[key] for key in deletable)
-        remaining = [slot for slot in remaining if batch_sizes[slot] >= _BATCH_KEYS]
+        # Only a slot that has filled its batch can have more keys. If none of its keys could be deleted, the
+        # next batch would be the same.
+        batch_sizes = Counter(slot_by_key.values())
+        shrunk = {slot_by_key[key] for key in deletable}
+        remaining = [slot for slot in remaining if batch_sizes[slot] >= _BATCH_KEYS and slot in shrunk]
     return stuck
 
 

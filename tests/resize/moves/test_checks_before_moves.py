@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from itertools import chain, repeat
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -332,6 +333,34 @@ def test_keys_that_only_a_joining_node_has_are_served_afterwards() -> None:
         assert cluster.nodes["n0"].keys[7] == served
         assert cluster.listed == [*served][1:]
         assert cluster.nodes["n1"].keys[7] == {}
+
+
+@pytest.mark.parametrize(("pttl", "restored"), [(-1, "0"), (0, "1"), (1, "1"), (5000, "5000")])
+async def test_a_merged_key_expires_even_in_its_last_millisecond(pttl: int, restored: str) -> None:
+    owner = AsyncMock()
+    owner.ask.return_value = ["OK"]
+    await add_missing_keys(owner, "a", 0, ["k"], [pttl, "dump"])
+    assert owner.ask.call_args.args == ("a", ("RESTORE-ASKING", "k", restored, "dump"))
+
+
+async def test_an_index_key_does_not_hide_the_other_leftover_keys() -> None:
+    kinds = {"index": "ft_index0"} | {f"k{number}": "string" for number in range(250)}
+
+    def reply(*command: str) -> Reply:
+        match command:
+            case ("CLUSTER", "GETKEYSINSLOT", _, count):
+                return list(kinds)[: int(count)]
+            case ("TYPE", key):
+                return kinds[key]
+            case ("DEL", key):
+                del kinds[key]
+                return 1
+        return "OK"
+
+    node = AsyncMock()
+    node.ask.side_effect = lambda name, *commands, **options: [reply(*command) for command in commands]
+    await module._drop_keys(node, View("a", "", (), {}), [], 0, Slots.of([(5, 5)]), rescuer=None)
+    assert list(kinds) == ["index"]
 
 
 def test_keys_are_not_restored_if_the_node_refuses_their_database() -> None:
