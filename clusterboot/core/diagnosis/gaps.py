@@ -152,7 +152,8 @@ def _cut_off_nodes(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Ite
     for names in names_per_problem:
         explained = [gap for gap in gaps if gap.node in names or gap.peer in names]
         incoming = [gap for gap in explained if gap.peer in names]
-        yield gap_problems.cut_off_problem(names, incoming, evidence), explained
+        if incoming:  # otherwise nothing shows that this direction is blocked too
+            yield gap_problems.cut_off_problem(names, incoming, evidence), explained
 
 
 def _outgoing_blocked(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Iterator[Explanation]:

@@ -80,6 +80,15 @@ def test_two_nodes_that_see_no_other_node_are_both_reported() -> None:
         assert (code, message.startswith(f"{name} is cut off from all other nodes")) == ("bus-cut-off", True)
 
 
+def test_a_forgotten_node_with_more_gaps_than_are_examined_is_explained(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("clusterboot.core.diagnosis.bus._MAX_GAPS", 2)
+    lists = {"b": missing_all("b", 5, "fail?"), **{name: {"b": ""} for name in "acde"}}
+    [(code, message)] = diagnosed(views(5, **lists))
+    assert (code, message.startswith("b cannot reach any other node")) == ("bus-outgoing-blocked", True)
+
+
 def test_of_many_blocked_connections_five_are_reported_and_the_others_counted() -> None:
     # g misses a, h misses b, …: every connection is between two other nodes.
     lists = {teller: {target: "fail?"} for teller, target in zip("ghijkl", "abcdef", strict=True)}
