@@ -244,6 +244,11 @@ def run_async(main: Coroutine[Any, Any, T]) -> T:
             raise
         raise interrupted_error(canceled_by[0]) from None
     except Interrupted as error:
+        if (
+            not canceled_by
+        ):  # the signal arrived before the loop had its handlers, so `_interrupt` raised this
+            main.close()
+            raise
         # `main` turned its cancellation into this error, which does not name the signal yet.
         stopped = interrupted_error(canceled_by[0], error.problems, error.activity)
         stopped.warnings = error.warnings
@@ -252,8 +257,9 @@ def run_async(main: Coroutine[Any, Any, T]) -> T:
     finally:
         # Restore the handlers, or ignore further signals if one was caught. The event loop has reset the
         # handlers to their defaults, so the next signal would kill the process without any cleanup.
+        was_signaled = bool(canceled_by or _caught_signals)
         for signum, handler in previous_handlers.items():
-            signal.signal(signum, signal.SIG_IGN if canceled_by else handler)
+            signal.signal(signum, signal.SIG_IGN if was_signaled else handler)
 
 
 def interrupted_error(signum: int, problems: Sequence[Problem] = (), activity: str = "") -> Interrupted:

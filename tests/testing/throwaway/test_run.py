@@ -269,6 +269,25 @@ def test_a_signal_whose_exception_is_swallowed_ends_the_run(monkeypatch: pytest.
         process.run_async(asyncio.sleep(0))
 
 
+def test_a_signal_while_the_event_loop_starts_is_not_a_defect(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(process, "_caught_signals", [])
+    handlers = {number: signal.getsignal(number) for number in process.stop_signals()}
+
+    def signal_first(coroutine):
+        coroutine.close()
+        signal.raise_signal(signal.SIGTERM)
+
+    monkeypatch.setattr(asyncio, "run", signal_first)
+    try:
+        process.catch_signals()
+        with pytest.raises(Interrupted, match="SIGTERM"):
+            process.run_async(asyncio.sleep(0))
+        assert signal.getsignal(signal.SIGINT) is signal.SIG_IGN, "a second signal would end the cleanup"
+    finally:
+        for number, handler in handlers.items():
+            signal.signal(number, handler)
+
+
 @pytest.mark.parametrize(("number", "status"), [(10, 138), (30, 158)], ids=["Linux", "macOS"])
 def test_sigusr1_has_an_exit_status_whatever_its_number(number: int, status: int) -> None:
     error = error_from(process.interrupted_error(number).problems)
