@@ -373,6 +373,8 @@ def usage_error(message: str, hint: str) -> UsageError:
 class TopologyError(ClusterbootError):
     """A topology file is unusable (exit status 2); `problems` lists everything that is wrong with it."""
 
+    exit_status = Exit.USAGE
+
 
 class Refused(ClusterbootError):
     """Continuing would be unsafe, and nothing was changed (exit status 3)."""

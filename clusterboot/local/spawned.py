@@ -301,6 +301,8 @@ def decode(key: str, data: dict[str, Any]) -> SpawnedCluster:
 
 def _decode_node(entry: Any, root: Path, boot: str) -> SpawnedNode:
     """Return the server that a record's entry describes. Raises KeyError or TypeError if it is corrupt."""
+    if not isinstance(entry, dict):
+        raise TypeError("nodes")
     fields = {field: _typed_field(entry, field, kind) for field, kind in _NODE_FIELDS.items()}
     directory = root / directory_name(fields["host"], fields["port"])
     recorded_process = None

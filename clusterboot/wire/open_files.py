@@ -22,6 +22,8 @@ def raise_nofile_limit(connections: int) -> None:
     except (ValueError, OSError) as error:
         # A system may refuse even if the hard limit is infinite. In that case, report the soft limit.
         limit = soft if hard == resource.RLIM_INFINITY else hard
-        message = f"{connections} nodes need {needed} open files, but this process is limited to {limit}."
+        message = (
+            f"{connections} connections need {needed} open files, but this process is limited to {limit}."
+        )
         hint = f"raise the limit first, with 'ulimit -n {needed}' or, for a service, LimitNOFILE="
         raise NodeFailed.of("too-few-open-files", message, hint=hint) from error

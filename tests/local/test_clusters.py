@@ -642,6 +642,7 @@ def test_a_record_of_the_wrong_shape_is_reported_by_every_command(file: Path) ->
             with pytest.raises(Refused, match=r"the record .* cannot be used") as caught:
                 act()
             assert "then remove the file" in (caught.value.problems[0].hint or "")
+            assert "object" not in caught.value.problems[0].message, "that is Python's text, not a field"
         assert spawned_clusters() == ((), caught.value.problems)
 
 

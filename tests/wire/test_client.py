@@ -244,7 +244,9 @@ def test_the_limit_on_open_files_is_raised_as_far_as_needed(
         raise_nofile_limit(connections)
         assert limits_set == raised
         return
-    with pytest.raises(NodeFailed, match=r"1000 nodes need 1100 open files, .* limited to 512") as caught:
+    with pytest.raises(
+        NodeFailed, match=r"1000 connections need 1100 open files, .* limited to 512"
+    ) as caught:
         raise_nofile_limit(connections)
     (problem,) = caught.value.problems
     assert (problem.code, problem.exit) == ("too-few-open-files", Exit.NODE)

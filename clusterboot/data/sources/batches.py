@@ -126,7 +126,7 @@ class KeyReader:
             # Check that this is still the same server process. A SCAN cursor or a replication offset is not
             # valid in any other process.
             replies = await source.ask("INFO", encode_command(b"INFO", b"server"), count=1)
-            [info] = expect_strings(source, replies)
+            [info] = expect_strings(source, "INFO", replies)
             fields = parse_fields(info.decode(errors="replace"))
             if fields.get("run_id", "") != view.run_id:
                 raise NodeFailed(restart_problem(view.name))
@@ -341,7 +341,7 @@ class Scan:
     async def _list_keys(self, source: RawConnection, command: bytes) -> list[bytes]:
         """Send SCAN, and return one flat list: the next cursor, followed by the keys."""
         replies = await source.ask("SCAN", command, count=1)
-        return expect_strings(source, replies)
+        return expect_strings(source, "SCAN", replies)
 
     async def _handle_batch(self, batch: Batch, handle: BatchHandler) -> None:
         wants_all_slots = len(self.slots) == SLOT_COUNT
@@ -396,11 +396,11 @@ def restart_problem(name: str) -> Problem:
     return node_problem("primary-changed", message, name, hint=hint)
 
 
-def expect_strings(source: RawConnection, replies: list[RawReply]) -> list[bytes]:
-    """Return the replies as strings. Raises NodeFailed if any has another type."""
+def expect_strings(source: RawConnection, command: str, replies: list[RawReply]) -> list[bytes]:
+    """Return the replies to `command` as strings. Raises NodeFailed if any has another type."""
     if set(map(type, replies)) != {bytes}:
         node = source.node
         raise_errors(node, *replies)  # the server's own error, if there is one
-        wrong_type = Rejected("its reply has the wrong type", command="SCAN")
+        wrong_type = Rejected("its reply has the wrong type", command=command)
         raise_errors(node, wrong_type)
     return cast("list[bytes]", replies)

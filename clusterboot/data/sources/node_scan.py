@@ -79,7 +79,7 @@ class NodeScan(Scan):
     async def _list_keys(self, source: RawConnection, command: bytes) -> list[bytes]:
         # Send SCAN and CLUSTER NODES in one packet, so that a slot cannot leave and come back between them.
         replies = await source.ask("SCAN", command + _CLUSTER_NODES, count=2)
-        *cursor_and_keys, nodes = expect_strings(source, replies)
+        *cursor_and_keys, nodes = expect_strings(source, "SCAN", replies)
         line = _own_line(nodes)
         fields = line.split(b" ", maxsplit=_FIELDS_BEFORE_EPOCH)
         epoch_and_slots = fields[-1]  # without the ping times, which keep changing

@@ -112,7 +112,9 @@ def test_the_same_slots_twice_and_sources_that_are_not_backups(folder, tmp_path)
         assert (refusal(tmp_path / name).code, refusal(tmp_path / name).exit) == ("backup-unreadable", 2)
 
 
-@pytest.mark.parametrize("name", ["manifest.json", "1.rdb", "notes.partial", "1.partial", "1.rdb.partial.old"])
+@pytest.mark.parametrize(
+    "name", ["manifest.json", "1.rdb", "notes.partial", "1.partial", "1.rdb.partial.old"]
+)
 def test_a_folder_with_any_other_file_is_left_alone(tmp_path, name):
     for file in (name, "2.rdb.partial"):
         (tmp_path / file).write_text("keys")
