@@ -52,8 +52,7 @@ class Situation:
         self.fresh = place_nodes(topology.without_leaving, formats=self.formats)
         self.target = next_target(topology, self.current, self.final)
         self.stages: tuple[tuple[Step, ...], ...] = ()
-        # The next target changes even with `slots: none`, but such a topology has no stages.
-        if rebalance:
+        if rebalance:  # even with `slots: none`, which rules out only the stages below
             self.target = _keep_primaries_with_keys(self.target, views)
         if rebalance and topology.slots != "none":
             self.stages = plan_stages(topology, self.current, self.final, leavers, views, contents)
@@ -110,6 +109,7 @@ def current_places(topology: Topology, views: Views) -> tuple[dict[str, Place], 
     # A replica maps to None if its primary is unknown or has no view.
     primary_of = {view.name: views.name_by_id.get(view.me.primary_id or "") for view in replicas}
     places = {view.name: Place("primary", slots=view.me.slots) for view in views.primaries if view.me.slots}
+    # A node that was started with a lost node's data also gets the lost node's slots that no node serves.
     for name, slots in nodes_from_backups(views).values():
         restored = slots - views.served_slots
         places[name] = Place("primary", slots=places[name].slots | restored)
@@ -138,8 +138,8 @@ def current_places(topology: Topology, views: Views) -> tuple[dict[str, Place], 
                 else:
                     places[name] = Place("replica", successor.name)
                 continue
-        # There are no slots to take over, so the replica gets no place. Outside a loop, it is an orphan only
-        # if it does not list its own primary.
+        # There are no slots to take over, so the replica gets no place. It is an orphan if the chain loops,
+        # or if its CLUSTER NODES has no line for its own primary.
         is_loop = primary_of[root] is not None
         if is_loop or _line_of_primary(views[name]) is None:
             orphans[name] = primary

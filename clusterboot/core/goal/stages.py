@@ -88,9 +88,10 @@ def final_target(topology: Topology, current: Places, formats: RdbFormats, *, re
     successors = {old: new for old, new in successors.items() if old not in surplus}
 
     demoted = {*outgoing, *surplus} - topology.leaving
-    # A demoted primary is unplaced only if it has no successor. Otherwise it becomes its successor's replica.
+    # Unplaced nodes lose their current places. These are the retiring nodes, and the demoted primaries
+    # without a successor. A demoted primary with a successor becomes that successor's replica.
     unplaced = topology.leaving | (demoted - successors.keys())
-    # A retiring primary is unplaced even if it has a successor, but it is then not drained.
+    # An unplaced primary must be drained, unless a successor takes over its slots.
     without_successor = (name for name in unplaced if name not in successors)
     drained = {name for name in without_successor if name in current and current[name].slots}
     places = _places_after_failovers(current, successors, unplaced)
@@ -132,7 +133,7 @@ def _places_after_failovers(
     for name, place in current.items():
         if name in unplaced:
             continue
-        old_primary = place.primary or name
+        old_primary = place.primary or name  # the primary of the node's shard, which may be the node itself
         new_primary = successors.get(old_primary, old_primary)
         if name in predecessors:
             predecessor = predecessors[name]
@@ -254,15 +255,15 @@ def _ranked_successions(
     return sorted(ranks, key=lambda pair: ranks[pair])
 
 
-def _reassigned_replicas(topology: Topology, current: Places) -> dict[str, Place]:
+def _reassigned_replicas(topology: Topology, places: Places) -> dict[str, Place]:
     """Return the new places of the replicas for which the topology names a different primary."""
     replicas: dict[str, Place] = {}
     for node in topology.nodes:
-        primary = _primary_of(node.name, current)
+        primary = _primary_of(node.name, places)
         wanted = node.replica_of
         if primary is not None and wanted is not None:
-            # If the wanted primary is now a replica itself, join its shard.
-            new_primary = _primary_of(wanted, current) or wanted
+            # If the wanted primary is a replica itself, join its shard.
+            new_primary = _primary_of(wanted, places) or wanted
             if new_primary not in (primary, node.name):
                 replicas[node.name] = Place("replica", new_primary)
     return replicas
@@ -290,7 +291,7 @@ def next_target(topology: Topology, current: Places, final: FinalTarget) -> Plac
     served = union(place.slots for place in current.values())
     at_end = final.placement.places
     predecessors = {new: old for old, new in final.successors.items()}
-    unserved: dict[str, Slots] = {}
+    unserved: dict[str, Slots] = {}  # the slots that no node serves yet, by the primary that gets them
     for name, place in at_end.items():
         if place.slots:
             # If this node is still a replica, give its unserved slots to a current primary instead. Replicas
@@ -343,9 +344,9 @@ def plan_stages(
     # If a primary has no slots, detach its successor instead of failing over. Servers hold no election for
     # such a primary. TAKEOVER is not safe either: by the time it arrives, the replica may have moved to
     # another shard. The replica would then take that shard's slots without having their keys.
-    promoted = [new for old, new in ready.items() if not current[old].slots]
-    promoted += final.promoted
-    detaches = [detach_step(name, current[name].primary or "", views) for name in promoted]
+    slotless_successors = [new for old, new in ready.items() if not current[old].slots]
+    to_detach = [*slotless_successors, *final.promoted]
+    detaches = [detach_step(name, current[name].primary or "", views) for name in to_detach]
     stages.append(detaches)
     before_moves, after_moves = _replicate_steps(current, final)
     stages.append(before_moves)
@@ -404,7 +405,7 @@ def _move_stages(
 
 
 def _demotions(current: Places, final: FinalTarget) -> list[Replicate]:
-    """Return the steps that turn drained primaries into replicas, without a failover."""
+    """Return the steps that turn drained or slotless primaries into replicas, without a failover."""
     primaries = {name for name, place in current.items() if place.role == "primary"}
     failing_over = {name for name in final.successors if current[name].slots}
     not_failing_over = primaries - failing_over

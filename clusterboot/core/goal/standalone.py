@@ -92,12 +92,13 @@ def conversion_report(
         return StandaloneResult(topology, nodes=(row,), reasons=(fenced,))
     needed = [f"'{setting}'" for setting in _needed_settings(view)]
     ask_pass_option = " --ask-pass" if ask_pass else ""
+    # The first step is the hint, and the later steps are the lines below the hint.
     hint, *later_steps = _steps(node, view, needed, login=login, ask_pass_option=ask_pass_option)
     message = f"{name} is a standalone server, not a cluster node."
     problem = node_problem("cluster-disabled", message, name, hint=hint, extra_lines=tuple(later_steps))
-    if is_replica:
+    if is_replica:  # its only step is to start with its primary, which gets the full report
         return StandaloneResult(topology, nodes=(row,), reasons=(problem,))
-    warnings = (*_setup_warnings(server, view, needed), *_command_warnings(view, server))
+    warnings = (*_setup_warnings(server, view, needed), *_command_warnings(server, view))
     reasons = (problem, *_start_problems(node, view))
     return StandaloneResult(topology, nodes=(row,), reasons=reasons, warnings=warnings)
 
@@ -109,8 +110,8 @@ def _needed_settings(view: View) -> Iterator[str]:
         # Clients may select any database that the server has, even one that is currently empty.
         configured = to_int(view.config.get("databases", ""))
         yield f"cluster-databases {max(configured, view.highest_database + 1)}"
-    # Suggest BUS_PROTECTED_MODE only to a server that has this setting, because a server refuses to start
-    # with an unknown setting. If the server refuses CONFIG, decide by its version.
+    # A bus without TLS needs BUS_PROTECTED_MODE turned off. Suggest that only to a server that has the
+    # setting, because an unknown setting prevents startup. If the server refuses CONFIG, go by its version.
     if view.config:
         protected = view.config.get(BUS_PROTECTED_MODE) == "yes"
     else:
@@ -202,7 +203,7 @@ def _setup_warnings(server: Standalone, view: View, needed: Sequence[str]) -> It
         yield warning("functions-needed", message, name, hint=hint)
 
 
-def _command_warnings(view: View, server: Standalone) -> Iterator[Problem]:
+def _command_warnings(server: Standalone, view: View) -> Iterator[Problem]:
     """Yield warnings about commands that clients use and that a cluster supports only in part."""
     all_calls = command_calls(server.info)
     maybe_from_copying = []

@@ -97,7 +97,8 @@ async def measure_key(fleet: Asker, name: str, database: int, key: str) -> KeyCo
         members = 0
     if members < _SAMPLES:
         return KeyCost(key, size=size, members=members, seconds_per_member=seconds_per_member)
-    round_trip = await best_time("TYPE", key)
+    # With this many members, timing a sample shows how slow the source is (see `_SAMPLES`).
+    round_trip = await best_time("TYPE", key)  # TYPE itself takes almost no time
     with_sampling = await best_time("MEMORY", "USAGE", key, "SAMPLES", str(_SAMPLES))
     seconds_sampling = with_sampling - round_trip
     measured_per_sample = seconds_sampling / _SAMPLES
@@ -121,7 +122,7 @@ async def measure_keys(
 ) -> KeySizes:
     """Measure all keys in `slots`, and refuse the slowest key if copying it would block `source` too long.
 
-    `keys` has the key count of each slot. Raises NodeFailed.
+    `keys` has the key count of each slot. A tiny dataset is not measured. Raises NodeFailed.
     """
     max_seconds = node_timeout / 2
     safe_bytes = max_seconds / MAX_SECONDS_PER_BYTE  # a key of any type is copied in time up to this size
@@ -145,7 +146,8 @@ async def measure_keys(
                         note_progress()
     except NodeFailed as failed:
         tolerated_causes = Cause.FORBIDDEN | Cause.CLUSTER_DOWN
-        if dataset_bytes >= safe_bytes or failed.problems[0].cause not in tolerated_causes:
+        may_have_big_key = dataset_bytes >= safe_bytes
+        if may_have_big_key or failed.problems[0].cause not in tolerated_causes:
             raise
         # The keys cannot be measured, but the dataset is so small that no key can be too big. An average over
         # the whole dataset is good enough to set the pace.

@@ -45,7 +45,7 @@ async def with_replica_diffs(fleet: Asker, views: Views, until: float) -> Views:
         budget_end = now() + budget
         newest = newest_replica(replicas)
 
-        async def compare(replica: View) -> View:
+        async def with_difference(replica: View) -> View:
             difference = await _compare(fleet, replica, source, budget_end)
             if replica is newest or bytes_ahead_of_replica(replica, newest) <= 0:
                 covered = True
@@ -56,13 +56,13 @@ async def with_replica_diffs(fleet: Asker, views: Views, until: float) -> Views:
             return replace(replica, difference=difference)
 
         # Compare one replica at a time, because all comparisons query the same source and newest replica.
-        return [await compare(replica) for replica in replicas]
+        return [await with_difference(replica) for replica in replicas]
 
     comparisons = []
-    for name, replicas in waiting_replicas(views).items():
-        suspects = [replica for replica in replicas if may_be_newer(replica, views[name])]
+    for source_name, replicas in waiting_replicas(views).items():
+        suspects = [replica for replica in replicas if may_be_newer(replica, views[source_name])]
         if suspects:
-            comparisons.append(compare_shard(views[name], suspects))
+            comparisons.append(compare_shard(views[source_name], suspects))
     if not comparisons:
         return views
     shards = await asyncio.gather(*comparisons)
@@ -72,8 +72,8 @@ async def with_replica_diffs(fleet: Asker, views: Views, until: float) -> Views:
 async def _compare(fleet: Asker, replica: View, other: View, budget_end: float) -> KeyDifference:
     """Count the keys of `replica` that are missing on `other`, and those that have a different value there.
 
-    Only keys in the slots of the replica's shard are compared. If the comparison is not done by `budget_end`
-    (loop time), the result is partial.
+    `other` is the replica's source, or the shard's newest replica. Only keys in the slots of the replica's
+    shard are compared. If the comparison is not done by `budget_end` (loop time), the result is partial.
     """
     comparison = _Comparison(fleet, replica, other)
     try:
@@ -121,8 +121,8 @@ class _Comparison:
                 await self._compare_batch(database, keys)
         shared_count = self.result.compared - self.result.missing
         other_counts = await visible_counts(fleet, other, slots)
-        source_only = max(0, sum(other_counts) - shared_count)
-        self.result = self.result._replace(source_only=source_only, complete=True)
+        only_on_other = max(0, sum(other_counts) - shared_count)
+        self.result = self.result._replace(source_only=only_on_other, complete=True)
 
     async def _compare_batch(self, database: int, keys: list[str]) -> None:
         fleet = self._fleet

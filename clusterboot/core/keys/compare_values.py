@@ -92,15 +92,15 @@ class _Comparison:
     key: str
 
     async def is_equal(self) -> bool:
-        name = self.key.encode(errors=KEEP_BYTES)
-        source_kind, target_kind = await self._ask_both((b"TYPE", name))
+        raw_key = self.key.encode(errors=KEEP_BYTES)
+        source_kind, target_kind = await self._ask_both((b"TYPE", raw_key))
         if source_kind in _NO_KEY or target_kind in _NO_KEY:
-            return True
-        source_size, target_size = await self._ask_both((b"MEMORY", b"USAGE", name))
+            return True  # at most one copy is left, so there is no conflict
+        source_size, target_size = await self._ask_both((b"MEMORY", b"USAGE", raw_key))
         size = max(source_size or 0, target_size or 0)  # the key may expire between two queries
         if size > _MAX_DUMP_BYTES and not differences.is_read_in_pieces(source_kind):
             return False  # a DUMP would block the nodes for too long
-        key = Key(name, size, tolerance=0, field_ttls=_IGNORE_FIELD_TTLS)
+        key = Key(raw_key, size, tolerance=0, field_ttls=_IGNORE_FIELD_TTLS)
         return await self._passes(differences.check_value(key))
 
     async def _passes(self, check: differences.Check) -> bool:
@@ -116,7 +116,7 @@ class _Comparison:
             for command, reply in zip(commands, replies, strict=True):
                 if isinstance(reply, Rejected):
                     return False
-                # Ignore a None from a node that got no command. That None only stands for "no reply".
+                # Test `command` too, because the reply of a node that got no command is always None.
                 if command and reply is None:
                     return True  # the key has just expired, or moved away
             try:

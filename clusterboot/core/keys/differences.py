@@ -109,6 +109,7 @@ def _ask_target(*words: bytes | int) -> _Reads[Any]:
 
 def _with_sides_swapped(check: Check) -> Check:
     """Run a check with the target in the role of the source."""
+    # The check yields (for its source, for its target), and its source is the real target.
     for_target, for_source = next(check)
     while True:
         source_reply, target_reply = yield for_source, for_target
@@ -249,7 +250,7 @@ def _check_field_values(key: Key, fields: list[bytes], source_values: list[bytes
     rows = zip(source_values, target_values, source_ttls, target_ttls, strict=True)  # one row per field
     for source_value, target_value, source_ttl, target_ttl in rows:
         if target_value is None:
-            target_ttl = MISSING
+            target_ttl = MISSING  # HMGET found no such field, whatever the TTLs say
         difference = ttl_difference(source_ttl, target_ttl, key.tolerance)
         if difference == TTL_DIFFERS:
             return TTL_DIFFERS
@@ -347,7 +348,7 @@ def same_dump(source: bytes | None, target: bytes | None) -> bool:
     if source is None or target is None:
         return False
     if len(source) <= _FOOTER_BYTES:
-        return False
+        return False  # too short to be a dump: without the footer, nothing would be left to compare
     return source[:-_FOOTER_BYTES] == target[:-_FOOTER_BYTES]
 
 

@@ -146,12 +146,11 @@ async def function_copy_problems(fleet: Asker, pairs: Sequence[tuple[View, View]
         sources = [source for source, target in pairs if target.name == target_name]
         # Check each source against the target and against the sources before it. The sources must agree with
         # each other, because their libraries all go to the same target.
-        nodes = [members[target_name], *sources]
-        for index, view in enumerate(nodes):
-            incoming = libraries_of[view.name]
-            for earlier in nodes[:index]:
-                present = libraries_of[earlier.name]
-                problems += library_refusals(view, incoming, earlier, present)
+        for index, source in enumerate(sources):
+            incoming = libraries_of[source.name]
+            for other in (members[target_name], *sources[:index]):
+                present = libraries_of[other.name]
+                problems += library_refusals(source, incoming, other, present)
             missing_on_target = incoming.keys() - libraries_of[target_name].keys()
             if missing_on_target:
                 needed_commands.append((target_name, ("FUNCTION", "LOAD")))

@@ -37,13 +37,14 @@ async def with_shard_keys(fleet: Asker, views: Views) -> Views:
     """Return the views with each replica's `shard_keys` set to the number of its keys that its primary lacks.
 
     Only keys in the shard's slots are counted, because the replica may have just come from another shard.
+    A replica may get `reassigned_keys` instead (see `View`), or `compare_error` if the comparison fails.
     """
     semaphore = asyncio.Semaphore(_COMPARED_AT_ONCE)
 
-    async def compare(view: View, primary: Peer, source: View | None) -> View:
-        slots = list(primary.slots)
+    async def compare(view: View, primary_line: Peer, source: View | None) -> View:
+        slots = list(primary_line.slots)
         async with semaphore:
-            if source is None:
+            if source is None:  # there is nothing to compare with, so count the replica's keys in the slots
                 try:
                     return replace(view, shard_keys=sum(await visible_counts(fleet, view, slots)))
                 except NodeFailed:
@@ -56,18 +57,18 @@ async def with_shard_keys(fleet: Asker, views: Views) -> Views:
 
     comparisons = []
     for view in views.values():
-        primary = view.line_for(view.me.primary_id or "")
-        if primary is None or not view.key_count:
+        primary_line = view.line_for(view.me.primary_id or "")
+        if primary_line is None or not view.key_count:
             continue
-        source = _sync_source(view, primary, views)
+        source = _sync_source(view, primary_line, views)  # usually that primary's own view
         if source is None:
-            primary_may_lack_keys = not primary.healthy
+            primary_may_lack_keys = not primary_line.healthy
         elif view.in_sync:
             primary_may_lack_keys = False
         else:
             primary_may_lack_keys = source.key_count < view.key_count or not shares_history(view, source)
         if primary_may_lack_keys:
-            comparisons.append(compare(view, primary, source))
+            comparisons.append(compare(view, primary_line, source))
     compared = await asyncio.gather(*comparisons)
     return views.with_views({view.name: view for view in compared})
 
@@ -99,13 +100,14 @@ async def _with_lost_keys(fleet: Asker, view: View, source: View, slots: list[in
     missing = sum(max(0, count - source_count) for count, source_count in pairs)
     extra = sum(max(0, source_count - count) for count, source_count in pairs)
     # Differences can be harmless, because clients keep deleting and adding keys while a replica is away.
+    # `harmless` is only a first guess, which a sample of the keys has to confirm.
     harmless = extra >= missing or kept_running(source, view)
-    if harmless:  # probably; a sample of the keys has to confirm it
+    if harmless:
         overlap = await _key_overlap(fleet, view, source, slots)
         if overlap is not None and overlap > _MIN_KEPT_SHARE:
             return view
     source_has_many_other_keys = extra > missing / 10
-    if source_has_many_other_keys:
+    if source_has_many_other_keys:  # then it was given the slots without their keys
         return replace(view, reassigned_keys=missing)
     if source.key_count and missing <= _keys_with_ttl(view):
         # All missing keys may have expired, so do not report them as lost. A server skips expired keys when
@@ -169,7 +171,7 @@ async def _are_copies(fleet: Asker, view: View, other: View, slots: Iterable[int
 
 
 async def _key_overlap(fleet: Asker, view: View, other: View, slots: list[int]) -> float | None:
-    """Return the fraction of `view`'s keys that `other` also has, or None if `view` has none in `slots`.
+    """Estimate the fraction of `view`'s keys that `other` also has; None if `view` has none in `slots`.
 
     Raises NodeFailed if either node does not answer or rejects a command.
     """
