@@ -20,7 +20,8 @@ from clusterboot.errors import NodeFailed, Problem, refusal
 from clusterboot.wire.ask import Asker, as_text
 from clusterboot.wire.replies import Command
 
-# A module's type name always has nine characters (moduleTypeEncodeId in module.c), and no native type's does.
+# The name of a module type always has nine characters (moduleTypeEncodeId in module.c). The names of native
+# types have other lengths.
 _NAME_LENGTH = 9
 # This is a module type, but it is ignored because its module is built into Redis 8.
 _BUILT_IN_TYPE = "vectorset"
@@ -102,6 +103,6 @@ def _count_histogram_keys(info: str) -> int:
 
 
 def first_module_type(types: Iterable[str]) -> str:
-    """Return one of `types` that belongs to a module, or "" if none does."""
+    """Return the alphabetically first of the `types` that belong to a module, or "" if none does."""
     module_types = (kind for kind in types if len(kind) == _NAME_LENGTH and kind != _BUILT_IN_TYPE)
     return min(module_types, default="")

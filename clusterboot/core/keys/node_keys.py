@@ -22,7 +22,7 @@ from clusterboot.wire.replies import Command, Rejected, Reply, as_strings, raise
 ASKING: Command = ("ASKING",)
 KEYSPACE: Command = ("INFO", "keyspace")
 _REPLY_SECONDS = 5.0
-# This is short, so that a silent node does not hold up a run that is stopping.
+# The timeout for canceling a WATCH. It is short, so that a silent node cannot hold up a run that is stopping.
 _UNWATCH_SECONDS = 1.0
 _Item = TypeVar("_Item")
 
@@ -134,8 +134,8 @@ async def count_keys(fleet: Asker, view: View, slots: Slots) -> dict[int, int]:
         for batch in batches(list(slots - hidden), _BATCH_SLOTS):
             replies = await ask_in_db(fleet, view.name, database, *count_commands(batch))
             add(batch, replies)
-    # Skip the hidden slots if the node knows no other primary. It then has no node to import from, and no
-    # other node owns these slots.
+    # To count the hidden slots, the node must import them from another primary, and any primary will do. If
+    # it knows no other primary, skip these slots, because no other node owns them.
     other_primary_ids = [peer.id for peer in view.peers if not (peer.myself or peer.is_replica)]
     if view.key_count and other_primary_ids:
         for batch in batches(list(hidden), _BATCH_SLOTS):
@@ -243,7 +243,7 @@ async def iter_keys(
     """
     note_progress = progress_counter("list", name, database, slots)
     crowded = {slot for slot in slots if keys.get(slot, 0) > _MAX_LISTED_KEYS}
-    # First list the other slots with GETKEYSINSLOT, one group of slots per pipeline.
+    # First use GETKEYSINSLOT for the slots that are not crowded, one group of slots per pipeline.
     remaining = [slot for slot in slots if keys.get(slot) and slot not in crowded]
     keys_per_group = max(size, _KEYS_PER_LISTING)
     while remaining:

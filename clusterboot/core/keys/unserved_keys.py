@@ -44,6 +44,7 @@ async def count_unserved_keys(fleet: Asker, views: Iterable[View]) -> dict[str, 
 
 
 async def _count_on_node(fleet: Asker, view: View) -> int:
+    """Return the number of unreachable keys on a node. Any count may be too high, so the lowest is used."""
     upper_bound = view.key_count
     used, limit = memory_and_limit(view)
     nearly_full = used and limit and used + _TRANSACTION_BYTES > limit
@@ -63,11 +64,11 @@ async def _count_on_node(fleet: Asker, view: View) -> int:
 
 
 async def _count_once(fleet: Asker, view: View) -> int:
+    """Count a node's unreachable keys, with one transaction per database; 0 during an atomic move."""
     count_commands = node_keys.count_commands(view.accessible_slots)
     size_command = DBSIZE if view.hides_info else node_keys.KEYSPACE
     unserved = 0
     for database in node_keys.used_databases(view):
-        # Only Valkey has several databases in a cluster.
         commands = node_keys.in_database(database, size_command, *count_commands)
         state, *replies = await ask_atomically(fleet, view.name, CLUSTER_INFO, *commands)
         raise_errors(view.name, state, *replies)

@@ -69,7 +69,7 @@ def _reported_host(view: View) -> str:
     host = view.config.get(ANNOUNCE_IP) or view.ip
     own_ip = view.me.ip
     if not own_ip or view.shows_client_address(view.ip):
-        return host
+        return host  # its own line does not show the address for other nodes
     # If CONFIG is refused, infer the announced address. A node that lists its own address before it knows any
     # other node must be announcing that address.
     knows_only_itself = len(view.peers) == 1
@@ -109,7 +109,8 @@ def _announce_refusals(node: Node, announce: Announce, view: View) -> Iterator[P
     announced = announced_values(view)  # "" if the node announces nothing, None if unknown
     announces_no_ip = announced[ANNOUNCE_IP] == ""
     if announces_no_ip and _may_be_equal(view.ip, announce.host):
-        del announced[ANNOUNCE_IP]  # not a contradiction: other nodes use the source address of its packets
+        # This is no contradiction, because other nodes use the source address of the node's packets.
+        del announced[ANNOUNCE_IP]
     wrong = {}  # by setting, what the node announces instead of the expected value
     for setting, value in announced.items():
         if value is None or not expected[setting]:
@@ -154,7 +155,7 @@ def _announced_port(view: View, setting: str, listed_port: int) -> str | None:
 
 def setting_name(setting: str, view: View) -> str:
     """Return the name of `setting` on a node: the TLS client port has a separate setting."""
-    # `me.port` is the port for clients such as clusterboot, so they use TLS if that is the TLS port.
+    # Clients such as clusterboot connect to `me.port`. So clients use TLS if `me.port` is the TLS port.
     has_tls_port = view.config.get("tls-port", "0") != "0"
     clients_use_tls = has_tls_port and view.me.port == peer_port(view, tls=True)
     uses_tls = clients_use_tls or bus_has_tls(view)
@@ -271,8 +272,7 @@ def _shared_address_refusals(nodes: Iterable[Node], views: Views) -> Iterator[Pr
     for node in nodes:
         view = views[node.name]
         for address in _public_addresses(node, view):
-            # Keep one node per process, and below, skip nodes that all have the same ID. A process or an ID
-            # that is listed twice is a separate problem.
+            # Keep one node per process. A process that is listed twice is a separate problem.
             process = view.run_id or view.id
             nodes_at[address].setdefault(process, node)
     # Regroup, so that nodes that share several addresses get only one refusal.
@@ -280,7 +280,7 @@ def _shared_address_refusals(nodes: Iterable[Node], views: Views) -> Iterator[Pr
     for address, node_by_process in nodes_at.items():
         sharers = tuple(node_by_process.values())
         node_ids = {views[node.name].id for node in sharers}
-        if len(node_ids) > 1:
+        if len(node_ids) > 1:  # nodes that all have the same ID are a separate problem too
             shared_addresses[sharers].append(address)
     for sharers, addresses in shared_addresses.items():
         names = [node.name for node in sharers]

@@ -52,14 +52,14 @@ class AwayNode(NamedTuple):
     def advised(self, remedy: Remedy) -> Problem:
         """Return its problem with `remedy` as the advice."""
         with_remedy = self.problem.with_hint(**remedy)
-        return with_remedy.with_remarks(*self.problem.remarks)  # `with_hint` has dropped them
+        return with_remedy.with_remarks(*self.problem.remarks)  # `with_hint` drops the remarks
 
     def unserved_slots(self, views: Views) -> Slots:
         """Return its slots that no other node has taken over."""
         return union(line.slots for line in self.lines) - views.served_slots
 
     def is_only_copy(self, views: Views) -> bool:
-        """Whether it is a primary without replicas, so that no node would sync from it."""
+        """Whether it is a primary that has not been replaced and has no replicas to sync from it."""
         owns_slots = bool(self.lines) and all(line.slots for line in self.lines)
         others_serve_its_slots = any(line.slots & views.served_slots for line in self.lines)
         if not owns_slots or others_serve_its_slots:

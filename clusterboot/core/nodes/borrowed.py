@@ -265,8 +265,9 @@ def original_timers(view: View, config: Settings) -> dict[str, str]:
 def originals_to_pin(config: Settings, **wanted: bool) -> dict[str, str]:
     """Return a node's original values for the settings to pin, plus its barrier; empty if none is pinned.
 
-    `wanted` has the options of `Boost.borrow`. Settings that another run has pinned are included, so that
-    this run reverts them. A setting is omitted if the user has changed it, or if the server does not have it.
+    `wanted` has the options of `Boost.borrow`, where True means "pin this setting", not "turn it on".
+    Settings that another run has pinned are included, so that this run reverts them. A setting is omitted if
+    the user has changed it, or if the server does not have it.
     """
     reverted = original_settings(config)
     marked = decode_mark(config) or {}
@@ -331,7 +332,7 @@ def pinned_values(original: Settings, config: Settings, cpu_value: str) -> dict[
     stats = config.get(SLOT_STATS, "")
     new_stats = stats if has_cpu_stats(config) else with_cpu_stats(stats, cpu_value)
     pinned = {**_RUN_VALUES, SLOT_STATS: new_stats, BARRIER: mark}
-    # Start by reverting all that is borrowed now, then override that for the settings to pin.
+    # The settings in `original` get their pinned values. Any other borrowed setting is reverted.
     values = values_to_revert(config)
     for setting in original:
         values[setting] = pinned[setting]
@@ -448,6 +449,7 @@ def mark_from_record(view: View, record: Settings) -> dict[str, str] | None:
     restarted = "run_id" in record and record["run_id"] != view.run_id
     if restarted and not is_boost_timeout(view.config.get(NODE_TIMEOUT, "")):
         return {}  # it is no longer lowered, so there is nothing to set
+    # Take the original values from the record, except for the barrier, which keeps its current value.
     recorded_config = {**view.config, **record, BARRIER: view.config[BARRIER]}
     original = original_timers(view, recorded_config)
     # A node that is lowered without a mark needs the same repair as a node whose mark is no longer valid.
@@ -474,7 +476,7 @@ def is_pinned_until_synced(config: Settings) -> bool:
 
 
 def lowered_nodes(views: Views) -> list[str]:
-    """Return the nodes whose settings were lowered by an active or interrupted run."""
+    """Return the nodes whose settings were lowered or pinned by an active or interrupted run."""
     return [name for name, view in views.items() if decode_mark(view.config) is not None]
 
 
@@ -486,7 +488,7 @@ def is_reverted(original: Settings, config: Settings) -> bool:
 def is_mark(barrier: str) -> bool:
     """Whether this barrier is a value that a run sets."""
     if to_int(barrier) >= _LOWERED_MARK_BASE:
-        return True
+        return True  # the mark of a lowered node
     # A live node's mark always stores another setting besides the barrier.
     stored_settings = _unpack(barrier)
     return len(stored_settings) > 1

@@ -83,7 +83,7 @@ def same_id_refusal(
         client = redis_cli_line(stoppable[0].host, stoppable[0].port, auth, tls)
         stop_command = f"{client} SHUTDOWN SAVE"
         topology_advice = ""
-    else:
+    else:  # every clone has more keys than `node`, so advise stopping `node` and listing a clone instead
         stop_command = call_line([node.name], "SHUTDOWN SAVE")
         topology_advice = f"List {copies[0]} in its place. "
     return refusal(

@@ -105,8 +105,8 @@ class Persistence(NamedTuple):
     @property
     def commands_after_earlier_reset(self) -> tuple[str, ...]:
         """Like `commands_after_reset`, if an earlier run reset the node. Whether it had keys is unknown."""
-        # If the node had keys, the earlier run has at least tried SAVE. So a node that was flushed and has
-        # not tried SAVE was already empty. Treat it as such, because its files may have the flushed keys.
+        # A node that was flushed before that reset may have the flushed keys only in its files. Such a node
+        # shows no SAVE: if the node had still had keys, the earlier run would have at least tried SAVE.
         has_tried_save = "cmdstat_save" in self.info
         was_already_empty = self.has_executed("flushall", "flushdb") and not has_tried_save
         if was_already_empty:
@@ -128,7 +128,7 @@ def has_aof_move_bug(view: View) -> bool:
 
 
 def outdated_disk_warning(disk: Persistence, reason: str, tls: Tls | None = None) -> Problem:
-    """Return the warning that a node's files are out of date, with a remedy that stays safe."""
+    """Return the warning that a node's files are out of date, with a remedy that is safe to apply later."""
     view = disk.view
     message = f"{view.name} would load outdated data at its next start, because {reason}."
     problem = warning("disk-outdated", message, view.name, kind=Kind.KEYS_AT_RISK)

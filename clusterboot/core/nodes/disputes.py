@@ -37,7 +37,7 @@ def find_disputes(views: Views) -> list[Dispute]:
     for line in views.lines:
         if line.id not in primaries:
             continue
-        former = primaries[line.id]
+        former = primaries[line.id]  # `former.me` is how it sees itself, and `line` is how others may see it
         if line.slots == former.me.slots:
             continue  # the line is up to date
         for owner, slots in _rejected_owners(line, former, primaries.values()):
@@ -64,10 +64,10 @@ def _rejected_owners(line: Peer, former: View, primaries: Iterable[View]) -> Ite
     for owner in primaries:
         if owner.me.epoch >= line.epoch:
             continue
-        owner_line = former.line_for(owner.id)
-        if owner_line is None:
+        owner_seen_by_former = former.line_for(owner.id)
+        if owner_seen_by_former is None:
             continue
         # Both the owner and the former owner must agree on the move.
-        slots = given_up & owner.me.slots & owner_line.slots
+        slots = given_up & owner.me.slots & owner_seen_by_former.slots
         if slots:
             yield owner, slots

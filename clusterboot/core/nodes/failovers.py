@@ -11,7 +11,8 @@ from collections.abc import Collection, Sequence
 from clusterboot.core.nodes.replication_history import VOTES, took_over
 from clusterboot.core.nodes.views import View, Views, to_int
 
-# If a peer has been silent since a node started, its time in the node's `View.last_heard` is below this.
+# `View.last_heard` has a node's uptime at its last contact with each unhealthy peer. An uptime below this
+# many seconds means that the peer has been silent since the node started.
 _AT_START_SECONDS = 1.2
 # A primary that gets another's slots without their keys has twice the slots, and half the keys per slot. To
 # count as such an imbalance, both numbers must differ from those of other primaries by more than this factor.
@@ -34,8 +35,8 @@ def last_copy_reason(former: Collection[str], views: Views) -> str | None:
     successors = candidates[: len(former)]  # at most one per former primary
     successor_ids = candidate_ids[: len(former)]
     for view in views.values():
-        # Also check the successors' replicas for a restart. Such a replica may have been the new primary
-        # first. If it restarted, it passed on only the data that survived the restart.
+        # Check whether a candidate has restarted, or a successor's replica has. Such a replica may have been
+        # the new primary first. If it restarted, it passed on only the data that survived the restart.
         if view.id in candidate_ids or view.me.primary_id in successor_ids:
             heard_at = [view.last_heard[node_id] for node_id in former if node_id in view.last_heard]
             if any(seconds < _AT_START_SECONDS for seconds in heard_at):
@@ -63,7 +64,8 @@ def _is_suspiciously_empty(successors: Sequence[View], views: Views) -> bool:
     # If another shard is empty as well, the cluster may just have few keys.
     is_sparse = any(not view.key_count for view in other_owners)
     all_elected = all(was_elected(view) for view in successors)
-    return not is_sparse or not all_elected
+    is_explained = is_sparse and all_elected
+    return not is_explained
 
 
 def took_over_with_data(primary: View, views: Views) -> bool:

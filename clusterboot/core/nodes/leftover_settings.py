@@ -45,7 +45,7 @@ def describe_borrowed(original: borrowed.Settings) -> str:
 
 
 def borrowed_setting_warnings(views: Views) -> Iterator[Problem]:
-    """Yield a warning if nodes have settings that another run lowered."""
+    """Yield a warning for each kind of change (lowered or pinned settings) that another run has left."""
     names_by_change: dict[str, list[str]] = {}
     for name, view in views.items():
         original = decode_mark(view.config)

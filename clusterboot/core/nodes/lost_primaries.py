@@ -114,6 +114,7 @@ def members_unaware_of(replica: View, views: Views) -> list[View]:
 
 def is_electable(view: View, views: Views) -> bool:
     """Return whether a replica can be elected once most primaries report its primary as failing."""
+    # Unlike `is_barred`, use the current value: it applies whether the user or a run has set it.
     if view.config.get("cluster-replica-no-failover") == "yes" or members_unaware_of(view, views):
         return False
     factor = to_int(view.config.get("cluster-replica-validity-factor", "10"))
@@ -138,6 +139,7 @@ def _voter_ids(views: Views) -> set[str]:
         is_owner = line.slots and not line.is_replica
         if is_owner and line.healthy:
             seen.add(line.id)
+    # For a node that answers, its own view decides, not the lines of other nodes.
     seen_only = seen - views.name_by_id.keys()
     answering = {view.id for view in views.primaries if view.me.slots}
     return seen_only | answering
@@ -166,7 +168,7 @@ def takeover_order(views: Views, dead: Collection[str]) -> Iterator[tuple[LostPr
 
 
 def _takeover_rank(primary: LostPrimary) -> tuple[int, tuple[tuple[int, int], ...]]:
-    """Return the sort key for `takeover_order`: primaries without an address first, then by slots."""
+    """Return the sort key for `takeover_order`: primaries flagged noaddr first, then by slots."""
     # A node gets the flag noaddr when another server answers at its address.
     address_rank = 0 if "noaddr" in primary.line.flags else 1
     return address_rank, primary.slots.ranges
