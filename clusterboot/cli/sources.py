@@ -52,7 +52,7 @@ def check_arguments(sources: Sequence[Path], file: Path, login: Login) -> None:
 
     Call this before printing any argument, because an argument may contain a password.
     """
-    _check_login_and_stdin(sources, files=[file], login=login)
+    _check_login_and_stdin(sources, other_files=[file], login=login)
     for source in sources:
         _refuse_url(source)
         if is_node_address(source):
@@ -69,17 +69,19 @@ def check_arguments(sources: Sequence[Path], file: Path, login: Login) -> None:
             raise usage_error(message, hint)
 
 
-def _check_login_and_stdin(sources: Sequence[Path], files: Sequence[Path], login: Login) -> None:
+def _check_login_and_stdin(sources: Sequence[Path], other_files: Sequence[Path], login: Login) -> None:
     login.check(by_address=any(is_node_address(source) for source in sources))
     if login.username is not None and login.password_env is None:
         raise usage_error("--username needs a password.", "add --password-env")
-    names = [str(path) for path in (*sources, *files)]
+    names = [str(path) for path in (*sources, *other_files)]
     if names.count(STDIN) > 1:
         raise usage_error("only one topology can come from stdin.", "name a file for the other one")
 
 
 def check_live_arguments(paths: Sequence[Path], login: Login, *, target_is_file: bool = False) -> None:
     """Raise UsageError unless each argument is one live server or cluster.
+
+    With `target_is_file`, the last argument is the target, and must be a topology file.
 
     Call this before printing any argument, because an argument may contain a password.
     """
@@ -88,7 +90,7 @@ def check_live_arguments(paths: Sequence[Path], login: Login, *, target_is_file:
         raise usage_error(
             message, "name the source first; 'clusterboot init --from HOST:PORT' writes the file"
         )
-    _check_login_and_stdin(sources=paths, files=(), login=login)
+    _check_login_and_stdin(sources=paths, other_files=(), login=login)
     for path in paths:
         if _SERVER_URL.match(str(path)) and not os.path.lexists(path):
             hint = "for a password, add --password-env VARIABLE; for TLS, name a topology file"
@@ -113,8 +115,7 @@ def live_access(path: Path, options: ConnectOptions, login: Login) -> SourceAcce
         )
     [source] = live_sources([path], options, login)
     # `live_sources` gives an address an unlimited deadline. Apply the command's time limit instead.
-    access = source.access
-    access.deadline.seconds = options.limits.seconds_for(access.topology)
+    source.access.deadline.seconds = options.limits.seconds_for(source.access.topology)
     return source
 
 

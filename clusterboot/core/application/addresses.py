@@ -156,9 +156,9 @@ def _peers_can_follow(suspect: Redirect, redirects: Sequence[Redirect]) -> bool:
 
     If they cannot, announcing that host would break the cluster bus.
     """
-    hosts = {redirect.address.host for redirect in redirects if redirect.node is suspect.node}
-    on_one_machine = all(host in _UNSPECIFIED_HOSTS or is_loopback_address(host) for host in hosts)
-    announces_reached_host = suspect.view.ip in hosts or suspect.node.host in hosts
+    announced_hosts = {redirect.address.host for redirect in redirects if redirect.node is suspect.node}
+    on_one_machine = all(host in _UNSPECIFIED_HOSTS or is_loopback_address(host) for host in announced_hosts)
+    announces_reached_host = suspect.view.ip in announced_hosts or suspect.node.host in announced_hosts
     return on_one_machine or (announces_reached_host and not is_loopback_address(suspect.view.ip))
 
 
@@ -207,6 +207,7 @@ def tls_address_warnings(
         if ip_instead_of_name and host not in certificate.addresses:
             uncovered.append(redirect)
     if uncovered:
+        # The remedy gets all redirects, not only the uncovered ones, because it switches every node.
         yield _warning(uncovered, "which its TLS certificate does not cover", _hostname_remedy(redirects))
 
 

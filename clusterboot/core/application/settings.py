@@ -153,12 +153,12 @@ def _compare_on_or_off(nodes: _Nodes, setting: str, owners: Iterable[str]) -> It
 def _shards_differ(values: Mapping[str, str], layout: Layout) -> bool:
     """Whether the shards have different mixes of values.
 
-    Shards are compared instead of primaries for this reason: if only the replicas persist their data, a
-    failover makes the primaries differ, although all shards still have the same mix.
+    Comparing only the primaries would raise false alarms. If only the replicas persist their data, a failover
+    makes the primaries differ, although all shards still have the same mix.
     """
     values_by_shard = group_pairs((layout.shard_of(name), value) for name, value in values.items())
-    primaries = [layout.shard_of(name) for name in values if name in layout.owners]
-    mixes = {frozenset(values_by_shard[primary]) for primary in primaries}
+    shards_with_owner = [layout.shard_of(name) for name in values if name in layout.owners]
+    mixes = {frozenset(values_by_shard[shard]) for shard in shards_with_owner}
     return len(mixes) > 1
 
 
@@ -189,16 +189,16 @@ def _node_timeout(nodes: _Nodes) -> Iterator[Problem]:
         return True
 
     # Skip a node that was lowered without a mark, because its original timeout is unknown.
-    with_own_timeout = (
+    with_known_timeout = (
         name for name, settings in nodes.settings.items() if not is_lowered_without_mark(settings)
     )
     effect = "they disagree on when a node has failed"
-    return nodes.compare(NODE_TIMEOUT, with_own_timeout, effect, harmless=always)
+    return nodes.compare(NODE_TIMEOUT, with_known_timeout, effect, harmless=always)
 
 
 def _full_coverage(nodes: _Nodes) -> Iterator[Problem]:
     def keeps_serving(old: str, new: str) -> bool:
-        # Turning the setting off never stops a node from serving. Turning it on does if a slot is unserved.
+        # Turning the setting off is always safe. Turning it on is safe only if every slot is served.
         turns_off = old == "yes"
         return turns_off or nodes.views.served_slots == ALL_SLOTS
 

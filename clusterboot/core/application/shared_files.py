@@ -44,7 +44,7 @@ def shares_a_directory(views: Views) -> bool:
 
 
 def _by_directory(views: Views) -> Iterator[list[View]]:
-    """Yield the groups of nodes with the same host and directory, except groups in separate containers."""
+    """Yield groups of two or more nodes with the same host and directory. Skip separate containers."""
     views_by_place: dict[tuple[str, str], list[View]] = {}
     for view in views.values():
         if "dir" in view.config:
@@ -54,7 +54,7 @@ def _by_directory(views: Views) -> Iterator[list[View]]:
             views_by_place.setdefault(place, []).append(view)
     for group in views_by_place.values():
         process_ids = [view.info.get("process_id") for view in group]
-        # Redis 6.2 does not show this setting.
+        # Redis 6.2 does not show cluster-config-file, so these values may be None.
         locked_files = [view.config.get("cluster-config-file") for view in group]
         in_containers = _are_known_and_equal(process_ids) or _are_known_and_equal(locked_files)
         if len(group) > 1 and not in_containers:

@@ -18,7 +18,7 @@ from clusterboot.topology import Auth, Node, Topology
 _ANY_LOGIN = "nopass"  # a user with this flag accepts any password
 # These flags do not count as rules. The payload flags depend on how a user was created, and do not limit what
 # the user may do.
-_FLAGS = {"on", "off", "sanitize-payload", "skip-sanitize-payload"}
+_NON_RULE_FLAGS = {"on", "off", "sanitize-payload", "skip-sanitize-payload"}
 # The commands that monitoring tools, replicas and administrators send. "null" is included because CLIENT LIST
 # shows NULL until a client sends its first command.
 _NON_DATA_COMMANDS = {
@@ -87,7 +87,7 @@ def parse_users(lines: Sequence[str]) -> dict[str, User]:
         main_part, *selectors = definition.split(" (")
         words = main_part.split()
         passwords = frozenset(word for word in words if word.startswith("#") or word == _ANY_LOGIN)
-        main_rules = [word for word in words if word not in passwords and word not in _FLAGS]
+        main_rules = [word for word in words if word not in passwords and word not in _NON_RULE_FLAGS]
         rules = {_comparable_rules(main_rules)}
         for selector in selectors:
             selector_rules = selector.removesuffix(")").split()
@@ -124,9 +124,11 @@ def is_from_application(line: str) -> bool:
     command = client.get("cmd", "null").lower()
     if flags & _NOT_APPLICATION_FLAGS or command in _KEY_MOVING_COMMANDS:
         return False
-    kept_alive = command == "ping" and bool(client.get("lib-name"))
+    kept_alive_by_library = command == "ping" and bool(client.get("lib-name"))
     is_subscriber = "P" in flags
-    return is_subscriber or kept_alive or command in _HANDSHAKE_COMMANDS or is_data_command(command)
+    return (
+        is_subscriber or kept_alive_by_library or command in _HANDSHAKE_COMMANDS or is_data_command(command)
+    )
 
 
 def active_users(client_list: str) -> set[str]:
@@ -235,9 +237,9 @@ def _users_by_difference(
             all_nodes = list(users_by_node)
             groups = [all_nodes]
         for group in groups:
-            definitions = {name: users_by_node[name].get(username) for name in group}
+            definitions = {node_name: users_by_node[node_name].get(username) for node_name in group}
             for odd, verb, others in _differences(definitions, views):
-                blamed = tuple(name for name in odd if name not in topology.leaving)
+                blamed = tuple(node_name for node_name in odd if node_name not in topology.leaving)
                 if blamed:
                     difference = (blamed, verb, tuple(others))
                     differences.setdefault(difference, []).append(username)

@@ -89,7 +89,7 @@ class Actor:
         the permissions for such steps were not checked up front.
 
         An error that is not transient raises NodeFailed. Nodes that do not answer are skipped. The commands
-        in `then` follow a node's steps in the same packet, and the replies to those commands are ignored.
+        in `then` are appended to every pipeline of steps, in the same packet, and their replies are ignored.
         """
         by_node = group_pairs((step.node, step) for step in plan)
         # All calls of `send_to` add to `rejected_for_now` and `fatal`.

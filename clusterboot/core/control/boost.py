@@ -165,6 +165,7 @@ class Boost:
                 self._reason = f"{view.name} has {key} {value}, which a run cannot restore"
                 return view.node_timeout
             self._last_timeout[view.name] = wanted[NODE_TIMEOUT]
+            # Revert any pinned settings in the same command, because the new mark does not store them.
             wanted = borrowed.pins_to_revert(current) | wanted
             refused = await self._override(originals, view.name, original=original, wanted=wanted)
         except NodeFailed as error:
@@ -223,7 +224,7 @@ class Boost:
         if not lowered or not self.high_timeout_ms:
             return None
         await self._set_timeouts(lowered, timeouts.NUDGE_TIMEOUT_MS)
-        self._too_low.update(lowered)
+        self._too_low.update(lowered)  # so that `adapt_timeouts` retries a node that misses the raise below
         start = now()
         await asyncio.sleep(timeouts.NUDGE_SECONDS)
         await self._set_timeouts(lowered, self.high_timeout_ms)
@@ -263,12 +264,13 @@ class Boost:
         primaries = tuple(views)
         if not primaries:
             return []
+        # `_lower` may overwrite `_reason`, but the report has to say why the boost itself was skipped.
         skip_reason = self._reason
         helper_error = await self._start_helper()
         if helper_error is None:
             # `inf` leaves the timeout at its original value, because `_lower` caps the timeout at that value.
             await asyncio.gather(*(self._lower(view, self._borrowed, timeout_ms=inf) for view in primaries))
-        self._reason = skip_reason  # the report still has to say why the boost itself was skipped
+        self._reason = skip_reason
         return [view.name for view in primaries if view.name in self._borrowed]
 
     async def end_rejoin_delay(self, name: str) -> bool:
@@ -349,7 +351,8 @@ class Boost:
     ) -> None:
         """Turn off elections, replica migration, stale reads or the sync delay (`nodes.borrowed` says why).
 
-        `slot_stats` ("yes" or "cpu") turns on per-slot CPU statistics. `job_log` shortens the migration log.
+        Each of those four features is turned off by passing True for it. `slot_stats` ("yes" or "cpu") turns
+        on per-slot CPU statistics. `job_log` shortens the migration log.
 
         `revert_borrowed` or `revert` undoes these changes. A node is skipped if it lacks the setting or
         already has it off. If a setting cannot be changed, `warnings` says why. Raises NodeFailed if a node

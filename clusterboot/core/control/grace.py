@@ -84,7 +84,11 @@ async def revert_within_grace(boost: Boost) -> None:
 
 
 def with_revert_problem(boost: Boost, error: BaseException) -> BaseException:
-    """Return the exception to raise instead of `error`, so that unreverted settings are always reported."""
+    """Return the exception to raise instead of `error`, so that unreverted settings are always reported.
+
+    Only a cancellation is replaced. Any other error is returned as it is. If that error does not report the
+    settings, a warning about them is added to `boost.warnings`.
+    """
     problem = boost.revert_problem
     reported_problems = getattr(error, "problems", ())  # only a ClusterbootError has any
     if problem is None or problem in reported_problems:

@@ -87,11 +87,11 @@ def _prepare_revert(pickled: bytes) -> Callable[[], None]:
     topology, credentials, on_exchange = pickle.loads(pickled)  # noqa: S301 (from our own parent)
     fleet = Fleet(topology, lambda node: credentials[node.name], on_exchange=on_exchange)
 
-    async def revert() -> None:
+    async def revert_and_close() -> None:
         try:
             reverter = Reverter(fleet, names=credentials.keys())
             await reverter.run(retry_seconds=_RETRY_SECONDS)
         finally:
             await fleet.close()
 
-    return lambda: asyncio.run(revert())
+    return lambda: asyncio.run(revert_and_close())
