@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 # Max seconds to wait for the helper to be ready, allowing for a busy machine.
 _START_SECONDS = 10.0
-# Seconds between heartbeats.
+# Max seconds between heartbeats.
 _HEARTBEAT_SECONDS = 5.0
 
 
@@ -40,9 +40,9 @@ class HelperClient:
     ) -> None:
         """Store what the helper needs to reach the nodes.
 
-        The helper treats this process as dead after `seconds`. With `heartbeats`, it does so only once this
-        process's event loop has not run for `seconds`. A run can then take any amount of time, and the helper
-        still notices if the run is suspended.
+        The helper treats this process as dead after `seconds`. With `heartbeats`, that countdown restarts
+        as long as this process's event loop is running. A run can then take any amount of time, and the
+        helper still notices if the run is suspended.
 
         The helper reports every command that it sends to the callback `on_exchange`, which must be picklable.
         """

@@ -116,13 +116,13 @@ class Lock:
         self._warn = warn
         self.token = os.urandom(4).hex()
         self.nodes = _arbiters(views, leaving)
-        self._renewing = asyncio.Lock()
+        self._renewing = asyncio.Lock()  # lets only one task of this run into `renew` at a time
         self.waited = False
 
     async def acquire(self) -> None:
         """Take the lock. Raises Refused if another run is active, and NodeFailed if a node is away."""
         for node in self.nodes:
-            may_list_connections = await self._acquire(node)
+            may_list_connections = await self._acquire_on(node)
             if not may_list_connections:
                 # Keep only the earlier nodes as arbiters. The name is already set on those nodes, so other
                 # runs can still see this run.
@@ -173,7 +173,7 @@ class Lock:
             return False
         return name == self._connection_name("moves")
 
-    async def _acquire(self, node: str) -> bool:
+    async def _acquire_on(self, node: str) -> bool:
         """Take the lock on one node and return True. Raises Refused if another run has priority.
 
         If the ACL user cannot list connections, warn and return False.
@@ -185,7 +185,7 @@ class Lock:
     async def _enter_state(self, node: str, state: State, attempts: int) -> bool:
         """Set `state` on a node and check for rivals, up to `attempts` times.
 
-        Returns and raises like `_acquire`.
+        Returns and raises like `_acquire_on`.
         """
         attempts_left = attempts
         while True:
@@ -250,12 +250,12 @@ async def cluster_lock(
     with fleet.separate_connections() as lock_fleet:
         lock = Lock(lock_fleet, views, warn, leaving)
         await lock.acquire()
-        async with _keep_alive(lock):
+        async with _guard_block(lock):
             yield lock
 
 
 @asynccontextmanager
-async def _keep_alive(lock: Lock) -> AsyncIterator[None]:
+async def _guard_block(lock: Lock) -> AsyncIterator[None]:
     """Keep the name on all nodes while the block runs, and cancel the block if another run takes over."""
     block_task = asyncio.current_task()
     refusals: list[Refused] = []  # from the tasks that have noticed another run
@@ -336,7 +336,7 @@ def _arbiters(views: Views, leaving: Collection[str] = ()) -> list[str]:
 
 def _other_run_refusal(clients: Mapping[str, Client]) -> Problem:
     """Return the refusal for another active run. `clients` maps node names to that run's connections."""
-    node, client = next(iter(clients.items()))
+    node, client = next(iter(clients.items()))  # the message describes only the first connection
     kill_commands = [f"'CLIENT KILL ID {rival.id}' on {arbiter}" for arbiter, rival in clients.items()]
     kill_phrase = join_words(kill_commands)
     origin = f"from {client.address} (connected to {node} for {client.age} s, idle for {client.idle} s)"

@@ -95,20 +95,20 @@ class Saver:
         rejected: list[Persistence] = []
 
         async def save_in_turn(neighbors: Sequence[Persistence]) -> None:
-            # If one save fails, the host's remaining saves are skipped. They would most likely fail too, and
-            # more nodes would then reject writes.
             primaries = [disk for disk in neighbors if not disk.view.me.is_replica]
             replicas = [disk for disk in neighbors if disk.view.me.is_replica]
+            # A failed save raises, which skips the host's remaining saves. They would most likely fail too,
+            # and more nodes would then reject writes.
             for disk in primaries + replicas:
                 await self._catch_up(disk.view, views)
-                saved = await self._run_bgsave(disk)
-                if not saved:
+                allows_bgsave = await self._run_bgsave(disk)
+                if not allows_bgsave:
                     rejected.append(disk)
                 self.done.add(disk.view.name)
 
         async def finish_aof(disk: Persistence) -> None:
             await self._catch_up(disk.view, views)
-            await self._wait_for_aof(disk)
+            await self._confirm_aof(disk)
             self.done.add(disk.view.name)
 
         by_host = group_pairs((disk.view.ip, disk) for disk in disks if disk.needs_bgsave)
@@ -168,7 +168,9 @@ class Saver:
             if to_int(fields.get("rdb_last_save_time", "")) >= started:
                 return True
 
-    async def _wait_for_aof(self, disk: Persistence) -> None:
+    async def _confirm_aof(self, disk: Persistence) -> None:
+        """Wait for a node's AOF rewrite and AOF buffer. Raises NodeFailed if the last AOF write failed."""
+
         async def holds_writes_back() -> bool:
             replies = await self._fleet.ask(disk.view.name, INFO_PERSISTENCE)
             return parse_fields(*replies).get("aof_buffer_length", "0") != "0"

@@ -39,6 +39,7 @@ def beside_other_run(warnings: Iterable[Problem]) -> Iterator[Problem]:
     Warnings about that run's unfinished work lose their hints, because following a hint would interfere with
     the run.
     """
+    # The caller adds the "rebalance-running" warning from `other_run_warning`, so drop any earlier one.
     dropped = _MISLEADING | {"rebalance-running"}
     for warning in warnings:
         if _has_code_in(warning, dropped):
@@ -63,9 +64,11 @@ async def other_run_warning(
     Nodes are queried only if there is something to explain, because CLIENT LIST is slow with many clients.
     """
     errors = [problem for problem in problems if problem.exit is not Exit.DONE]
+    if views.fresh:
+        return None  # there is no cluster yet that another run could be changing
     # If keys are in danger, do not look for another run. The query would delay the advice that saves the
     # keys, and a hint to wait would contradict that advice.
-    if views.fresh or any(error.urgency is Urgency.KEYS_IN_DANGER for error in errors):
+    if any(error.urgency is Urgency.KEYS_IN_DANGER for error in errors):
         return None
     if errors:
         hint = "check that run's output before you act: it may be restarting a node or changing roles"

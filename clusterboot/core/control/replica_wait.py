@@ -19,8 +19,8 @@ from clusterboot.wire.replies import Rejected, Reply, raise_errors
 
 # `wait_for_replicas` fails if a replica makes no progress for this many seconds.
 _STALL_SECONDS = 10.0
-# The offset of a replica that is not connected to its primary. It is below every real offset.
-_NOT_CONNECTED = -1
+# The offset of a replica that is not in sync with the expected primary. It is below every real offset.
+_NOT_IN_SYNC = -1
 RESUME_HINT = "rerun the same command to resume"
 
 
@@ -77,7 +77,7 @@ async def _wait_for_replica(fleet: Asker, primary: View, replica: View, stall_se
         offset = await _replica_offset(fleet, replica.name, primary.info)
         if offset >= written:
             return True
-        if offset == _NOT_CONNECTED:
+        if offset == _NOT_IN_SYNC:
             has_left = await _follows_another_primary(fleet, replica, primary)
             if has_left:
                 return False
@@ -89,7 +89,7 @@ async def _wait_for_replica(fleet: Asker, primary: View, replica: View, stall_se
 
 
 async def _replica_offset(fleet: Asker, name: str, primary: Mapping[str, str]) -> int:
-    """Return a replica's offset, or _NOT_CONNECTED if the replica is not in sync with the given primary.
+    """Return a replica's offset, or _NOT_IN_SYNC if the replica is not in sync with the given primary.
 
     `primary` has the primary's INFO replication fields.
     """
@@ -97,7 +97,7 @@ async def _replica_offset(fleet: Asker, name: str, primary: Mapping[str, str]) -
     if fields.get("role") != "slave":
         raise role_changed_error(name, role="a replica")
     if not is_in_sync_with(fields, primary):
-        return _NOT_CONNECTED
+        return _NOT_IN_SYNC
     return to_int(fields.get("slave_repl_offset", ""))
 
 

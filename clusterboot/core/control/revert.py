@@ -138,7 +138,7 @@ STABLE_WAIT_SECONDS = 1.5
 _MIN_POLL_SECONDS = 0.1
 # The longest pause between queries to silent nodes.
 _MAX_POLL_SECONDS = 1.0
-# Max seconds to wait for a reply.
+# Seconds to wait for a reply in a small cluster. See `_ANSWERS_PER_SECOND` for a large one.
 _ANSWER_SECONDS = 1.0
 # Max seconds to wait for a reply from a node that did not answer last time.
 _SILENT_SECONDS = 0.3
@@ -248,6 +248,7 @@ class Reverter:
                 dead_at = now() + 2 * self._longest_timeout() + 1.0
             # Any poll or revert may change what is pending, so `_pending` is called again each time.
             if self._pending():
+                # `_safe_nodes` needs the peers only in an unstable cluster, to find the failing primaries.
                 await self._poll(self.names, with_peers=not self._is_stable())
             safe = self.names if now() >= dead_at else self._safe_nodes()
             may_wait_for_syncs = now() < start + _MAX_SYNC_SECONDS
@@ -319,7 +320,7 @@ class Reverter:
                     failing.add(peer.id)
         safe = []
         for name, state in self._states.items():
-            me = state.me
+            me = state.me  # None if the node's peers are unknown, and then it does not count as safe
             if name in unsynced or me is None:
                 continue
             has_failing_primary = me.is_replica and me.primary_id in failing
@@ -341,7 +342,10 @@ class Reverter:
         return {name for name in self._unsynced_nodes() if self._states[name].receiving}
 
     async def _poll(self, names: Iterable[str], *, with_peers: bool = False) -> None:
-        """Query the nodes' settings and whether anything is failing; `with_peers` adds CLUSTER NODES."""
+        """Query the nodes' settings and whether anything is failing, and then repair any lost marks.
+
+        `with_peers` adds CLUSTER NODES to the query.
+        """
         more: list[Command] = [INFO_REPLICATION, CLUSTER_INFO]
         if with_peers:
             more.append(CLUSTER_NODES)

@@ -28,14 +28,15 @@ from clusterboot.events import Note, Reporter
 from clusterboot.wire.ask import COMMAND_STATS, INFO_PERSISTENCE, POLL_SECONDS, Asker, now, poll_while
 from clusterboot.wire.replies import Command, Rejected, parse_config
 
-# FLUSHALL does not delete function libraries. Only a primary accepts this command, and logs it in its AOF.
+# Deletes the function libraries, which FLUSHALL keeps. Only a primary accepts FUNCTION FLUSH, and it logs the
+# command in its AOF.
 FLUSH_FUNCTIONS: Command = ("FUNCTION", "FLUSH")
 # Max seconds that a save may run without progress. The whole run has a longer limit, but the error for that
 # limit does not say which node is stuck.
 _STUCK_SECONDS = 45.0
 # Max seconds to wait for a server to retry a failed AOF rewrite. After three failures, a server pauses for a
 # minute, which is too long to wait for.
-_RETRY_SECONDS = 5.0
+_MAX_AOF_RETRY_SECONDS = 5.0
 # Seconds until a wait is first reported.
 _QUIET_SECONDS = 1.0
 # Seconds between later reports of the same wait.
@@ -58,8 +59,8 @@ async def read_persistence(fleet: Asker, view: View) -> Persistence:
 def commands_after_reset(disk: Persistence) -> list[Command]:
     """Return the commands that update a node's files after its reset.
 
-    Send them in the same packet as the reset, so that killing this process cannot separate them from it. A
-    node rejects these commands while it is saving, so call `wait_for_saves` before and `persist` afterward.
+    Send them in the same packet as the reset, so that they run even if this process is killed. A node rejects
+    these commands while it is saving, so call `wait_for_saves` before and `persist` afterward.
     """
     commands: list[Command] = []
     # Flush functions only on a node without keys. A node with keys may be a replica that has just been
@@ -109,7 +110,7 @@ async def _wait_while(
         if has_advanced:
             note_progress()  # for the deadline of the whole run
         awaits_aof_retry = fields.get("aof_last_bgrewrite_status") == "err" and not is_saving(fields)
-        if awaits_aof_retry and deadline.idle_seconds > _RETRY_SECONDS:
+        if awaits_aof_retry and deadline.idle_seconds > _MAX_AOF_RETRY_SECONDS:
             raise NodeFailed(failed_aof_problem(view.name))
         if deadline.expired:
             waited = duration(_STUCK_SECONDS)
@@ -156,5 +157,5 @@ async def persist(
     if fields.get("aof_last_bgrewrite_status") == "err":
         problem = outdated_disk_warning(disk, "the rewrite of its AOF failed", fleet.tls)
         steps = f"check the log and disk of {view.name}"
-        raise NodeFailed(problem._replace(exit=Exit.NODE, server_steps=steps))
+        raise NodeFailed(problem._replace(exit=Exit.NODE, server_steps=steps))  # the warning, as an error
     return ()

@@ -38,7 +38,7 @@ Handshakes = Mapping[str, set[Endpoint]]
 bus_problem = partial(
     not_ready, hides=frozenset({"state-fail", "not-seen", "roles-disagree"}), lasting=Lasting.NETWORK
 )
-# Maximum gaps kept per node. A node that cannot reach even more peers is itself cut off.
+# Maximum gaps kept per node. A node with more gaps than this is itself cut off.
 _MAX_GAPS = 50
 # The search for one-sided pairs stops once it has more than this many.
 _MAX_ONE_SIDED_PAIRS = _MAX_GAPS * _MAX_GAPS
@@ -251,7 +251,7 @@ class BusView:
     def _add_one_sided_gaps(self) -> None:
         """Add a gap for each peer that sees a node, while that node does not even list the peer."""
         with_gaps = {gap.node for gap in self.gaps.values()}
-        seeing_any_peer = 0  # a mask of nodes
+        seeing_any_peer = 0  # a mask of the nodes that see at least one peer
         for name, mask in self._sees.items():
             if mask:
                 seeing_any_peer |= self._bit[name]
@@ -273,9 +273,9 @@ class BusView:
             if have_views and not self._lists_peer(node, peer):
                 self._add_if_new(Gap(node=node, peer=peer, kind="met", address=self.bus_endpoint(peer)))
 
-    def _gap_address(self, name: str, other: str, line: Peer) -> Endpoint:
+    def _gap_address(self, name: str, peer: str, line: Peer) -> Endpoint:
         if not line.ip:  # the node does not know its peer's address
-            return self.bus_endpoint(other)
+            return self.bus_endpoint(peer)
         return self.dialed_address(name, line)
 
     def dialed_address(self, name: str, line: Peer) -> Endpoint:
@@ -283,9 +283,9 @@ class BusView:
 
         The line itself may show the peer's address for clients rather than its bus address.
         """
-        other = self.views.name_by_id.get(line.id)
-        if other in self.nodes and self.views[other].shows_client_address(self.views[name].ip):
-            return self.bus_endpoint(other)
+        peer = self.views.name_by_id.get(line.id)
+        if peer in self.nodes and self.views[peer].shows_client_address(self.views[name].ip):
+            return self.bus_endpoint(peer)
         return Endpoint(line.ip, line.bus_port or (line.port + BUS_OFFSET))
 
     def _add_if_new(self, gap: Gap) -> None:

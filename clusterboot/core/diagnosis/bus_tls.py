@@ -52,12 +52,12 @@ def old_ports(bus: BusView, evidence: Evidence) -> dict[str, int]:
         addresses = _bus_addresses(view)
         if addresses is None:
             continue
-        announced, flipped = addresses
+        announced, flipped = addresses  # if tls-cluster has changed, `flipped` is the old address
         announced_probe = evidence.ports.get(announced)
         # The node's own line in CLUSTER NODES keeps the old port until another CONFIG SET updates it.
-        own_line_has_flipped = view.me.bus_port == flipped.port and announced_probe != "open"
+        own_line_shows_flipped = view.me.bus_port == flipped.port and announced_probe != "open"
         listens_at_flipped = announced_probe == "refused" and evidence.ports.get(flipped) == "open"
-        if own_line_has_flipped or listens_at_flipped:
+        if own_line_shows_flipped or listens_at_flipped:
             ports[name] = flipped.port
     return ports
 

@@ -33,11 +33,14 @@ def diagnose(bus: BusView, findings: Findings, evidence: Evidence) -> tuple[Prob
     gaps = [gap for gap in lasting_gaps if not is_explained(gap.node, gap.peer)]
     shown_bans = islice(banned.items(), MAX_PER_KIND)
     # `causes` has what this function finds. The causes that were already known are in `findings.causes`.
-    causes = [wrong_address.forgotten_problem(bus, evidence, peer, nodes) for peer, nodes in shown_bans]
+    causes = [
+        wrong_address.forgotten_problem(bus, evidence, forgotten, known_to_ban)
+        for forgotten, known_to_ban in shown_bans
+    ]
     causes += [wrong_address.reset_problem(names, cause) for cause, names in reset_by_cause.items()]
     causes += explain_gaps(bus, gaps, evidence)
     some_gap_healed = any(pair in bus.gaps for pair in evidence.healed)
-    # Blame a missing MEET only if nothing else explains separate groups. A healed gap does: it was temporary.
+    # Separate groups may be due to a cause above or to a temporary gap. Otherwise, blame a missing MEET.
     if not causes and not some_gap_healed:
         causes = _not_met_problems(bus)
     # Do not report a forgotten replica as out of sync, because that is only a consequence. Its peers keep
