@@ -32,6 +32,7 @@ def unreachable_problem(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -
     """Return the problem for bus ports that the same set of nodes cannot reach."""
     peers = peers_of(gaps)
     nodes = nodes_of(gaps)
+    # The problem is about the unreachable peer, so its `node` is a gap's peer, and its `peer` is the dialer.
     only_dialer = nodes[0] if len(nodes) == 1 else None
     symptom = symptom_text(gaps, evidence)
     if is_handshake_stuck(gaps, evidence):
@@ -120,7 +121,7 @@ def announced_address_problem(bus: BusView, gaps: Sequence[Gap], evidence: Evide
     node = bus.nodes[name]
     # Omit the usual guess at the cause (`guess=False`), because this problem blames the address instead.
     symptom = symptom_text(gaps, evidence) + probe_note([gaps[0]], evidence, guess=False)
-    may_announce_ip = view.config.get("cluster-announce-ip") != ""  # also true if CONFIG is refused
+    may_announce_ip = view.config.get(ANNOUNCE_IP) != ""  # also true if CONFIG is refused
     if node.announce and node.announce.host == address.host:
         origin = "announced in the topology"
     elif may_announce_ip:
@@ -165,14 +166,13 @@ def is_former_address(bus: BusView, gap: Gap) -> bool:
     link_is_lost = gap.kind in ("down", "fail?", "fail")
     if not link_is_lost or node.announce is not None:
         return False
-    announced_ip = view.config.get("cluster-announce-ip", view.me.ip)
+    announced_ip = view.config.get(ANNOUNCE_IP, view.me.ip)
     return gap.address.host != announced_ip and gap.address != bus.bus_endpoint(gap.peer)
 
 
 def moved_problem(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Problem:
     """Return the problem for nodes that their peers still dial at an old address."""
     names = peers_of(gaps)
-    message = f"{with_verb(names, 'has')} changed address: {symptom_text(gaps, evidence)}."
     still_dialed = [gap for gap in gaps if gap.kind != "noaddr"]
     if still_dialed:  # the old addresses are known, so use a message that shows them
         new_addresses = join_reached_addresses(bus, names)
@@ -180,6 +180,8 @@ def moved_problem(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Prob
             f"{with_verb(names, 'is')} now at {new_addresses}, but the other nodes still try to reach "
             f"{it_or_them(names)} at {_join_addresses(still_dialed)}: {symptom_text(still_dialed, evidence)}."
         )
+    else:
+        message = f"{with_verb(names, 'has')} changed address: {symptom_text(gaps, evidence)}."
     hint = f"run '{UP}' to give the nodes each other's new addresses"
     step = None
     # Check whether a MEET has already failed to reconnect two moved nodes. A node that changed address must
@@ -295,7 +297,10 @@ def symptom_text(gaps: Sequence[Gap], evidence: Evidence, peer: str = "") -> str
 
 
 def probe_note(gaps: Sequence[Gap], evidence: Evidence, *, guess: bool = True) -> str:
-    """Return a sentence on whether this machine can connect to the peers. `guess` adds the likely cause."""
+    """Return a sentence on whether this machine can connect to the peers. `guess` adds the likely cause.
+
+    The text starts with ". ", which ends the caller's previous sentence. The caller adds the final period.
+    """
     addresses = _addresses(gaps)
     outcomes = {evidence.ports.get(address) for address in addresses}
     outcome = outcomes.pop() if len(outcomes) == 1 else None  # None if they differ, or were not probed

@@ -69,8 +69,8 @@ def _old_bus_port(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Iter
 
 
 def _server_only_certificate(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Iterator[Explanation]:
-    names = {name for name in certificates.server_only_nodes(evidence) if bus_has_tls(bus.views[name])}
-    if rejected := [gap for gap in gaps if gap.node in names]:
+    server_only = {name for name in certificates.server_only_nodes(evidence) if bus_has_tls(bus.views[name])}
+    if rejected := [gap for gap in gaps if gap.node in server_only]:
         yield certificates.server_only_problem(evidence), rejected
 
 
@@ -93,8 +93,8 @@ def _mapped_ports(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Iter
 def _other_source_address(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Iterator[Explanation]:
     if elsewhere := [gap for gap in gaps if wrong_address.unexpected_sources(bus, gap, evidence)]:
         peers = {gap.peer for gap in elsewhere}
-        # Count the ambiguous gaps as explained too. A wrong source address may be their cause, and the hint
-        # sets cluster-announce-ip on all nodes.
+        # The problem explains every gap to or from these peers. It also explains the ambiguous gaps: a wrong
+        # source address may be their cause, and the hint sets cluster-announce-ip on all nodes.
         unclear = {gap for gap in gaps if wrong_address.is_ambiguous(bus, gap, evidence)}
         involved = {gap for gap in gaps if gap.node in peers or gap.peer in peers}
         explained = unclear | involved

@@ -49,11 +49,12 @@ def _reporters_by_lost_id(findings: Findings) -> dict[str, list[str]]:
                 continue
             if peer.id in health.unlisted:
                 continue  # an unlisted node may have keys and may come back
-            # What is left are the members that are waiting to be forgotten.
-            if not peer.slots or peer.healthy:
+            # Any other peer is a member that is waiting to be forgotten.
+            is_lost_owner = peer.slots and not peer.healthy
+            if not is_lost_owner:
                 continue
-            unserved = peer.slots - views.served_slots
+            others_serve_all_slots = not (peer.slots - views.served_slots)
             can_forget = view.me.primary_id != peer.id  # a replica cannot forget its own primary
-            if not unserved and can_forget:
+            if others_serve_all_slots and can_forget:
                 reporters.setdefault(peer.id, []).append(name)
     return reporters

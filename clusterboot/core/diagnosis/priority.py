@@ -25,7 +25,7 @@ def prioritize(problems: Iterable[Problem]) -> tuple[Problem, ...]:
     distinct_problems = dict.fromkeys(problems)  # unlike a set, this keeps their order
     by_rank = group_pairs((_rank(problem), problem) for problem in distinct_problems)
     shown: list[Problem] = []
-    hides: set[object] = set()  # the `hides` of all more urgent problems
+    hides: set[object] = set()  # the `hides` of all more urgent problems, whether shown or hidden
     for rank in sorted(by_rank):
         shown += [problem for problem in by_rank[rank] if not is_hidden(hides, problem)]
         for problem in by_rank[rank]:
@@ -53,7 +53,8 @@ def _without_release_advice(problem: Problem) -> Problem:
 
 
 def _rank(problem: Problem) -> Urgency:
-    return Urgency.WARNING if problem.exit is Exit.DONE else problem.urgency
+    is_warning = problem.exit is Exit.DONE  # a warning does not make the run fail
+    return Urgency.WARNING if is_warning else problem.urgency
 
 
 def _defer_advice(top_rank: Urgency, problem: Problem, *, refused: bool) -> Problem:

@@ -146,7 +146,7 @@ def memory_problems(judge: Judge, views: Views) -> Iterator[Problem]:
             f"'balance: memory' if other nodes have room), then run '{REBALANCE}'",
             kind=Kind.MEMORY_FULL,
             lasting=Lasting.UNTIL_FIXED,
-            hides=frozenset(),
+            hides=frozenset(),  # the default would hide "state-fail", which full memory does not cause
         )
 
 
@@ -219,10 +219,10 @@ def _cannot_save_problem(names: Sequence[str], message: str) -> Problem:
 
 def _link_and_role_problems(facts: Facts) -> Iterator[Problem]:
     """Yield problems for each node that does not see a peer, or that lists a wrong role or wrong slots."""
-    repeating_line_ids = _repeating_line_ids(facts)
+    repeating_lines = _find_repeating_lines(facts)
     for name, health in facts.nodes.items():
         yield from _link_problems(facts, name, health)
-        stale = _stale_to_report(facts, name, health, repeating_line_ids)
+        stale = _stale_to_report(facts, name, health, repeating_lines)
         about_one_peer = len(stale) == 1 and stale[0] != name
         peer = stale[0] if about_one_peer else None
         is_explained = name in facts.explained.nodes or peer in facts.explained.nodes
@@ -232,7 +232,7 @@ def _link_and_role_problems(facts: Facts) -> Iterator[Problem]:
             yield symptom("roles-disagree", message, node=name, peer=peer, hint=_GOSSIP_HINT)
 
 
-def _stale_to_report(facts: Facts, name: str, health: NodeHealth, repeating_line_ids: Set[int]) -> list[str]:
+def _stale_to_report(facts: Facts, name: str, health: NodeHealth, repeating_lines: Set[int]) -> list[str]:
     """Return the nodes in `health.stale`, except those for which the node `name` is not to blame."""
     stale = list(health.stale)
     if name in stale and facts.is_pending(name):
@@ -242,14 +242,17 @@ def _stale_to_report(facts: Facts, name: str, health: NodeHealth, repeating_line
         return stale
     # If this node only repeats what a peer says about itself, do not blame this node. The wrong line is that
     # peer's problem.
-    lines = (line for line in facts.views[name].peers if id(line) in repeating_line_ids)
+    lines = (line for line in facts.views[name].peers if id(line) in repeating_lines)
     repeated = {facts.judge.names[line.id] for line in lines}
     repeated.discard(name)
     return [other for other in stale if other not in repeated]
 
 
-def _repeating_line_ids(facts: Facts) -> set[int]:
-    """Return the id() of each line that merely repeats what a node in `off_plan` says about itself."""
+def _find_repeating_lines(facts: Facts) -> set[int]:
+    """Return the lines that merely repeat what a node in `off_plan` says about itself.
+
+    The set holds `id(line)`, the identity of the object. That is unrelated to `line.id`, the node ID.
+    """
     if not facts.off_plan:
         return set()
     claims = {me.id: me.assignment for me in facts.off_plan.values()}
@@ -330,6 +333,10 @@ def _replicas_missing(facts: Facts) -> Iterator[Problem]:
 
 
 def _too_few_replicas(facts: Facts) -> Iterator[Problem]:
+    """Yield problems for nodes that reject writes because of min-replicas-to-write.
+
+    `migrate` fences a source by raising that setting, so fenced nodes get a problem of their own.
+    """
     if fenced := [name for name, view in facts.views.items() if is_fenced(view)]:
         yield fenced_problem(fenced)._replace(exit=Exit.NOT_READY, urgency=Urgency.SYMPTOM)
     for view in facts.views.values():

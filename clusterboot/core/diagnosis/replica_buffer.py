@@ -69,7 +69,8 @@ class BufferStats(NamedTuple):
     @property
     def may_overflow(self) -> bool:
         """Whether the limit could be the reason why syncs start over."""
-        # A limit or a counter of None is unknown, so only 0 rules out an overflow.
+        # An overflow is ruled out if there is no limit, no client was disconnected, or the primary is idle.
+        # Compare with 0, because None means unknown and rules out nothing.
         return self.limit != 0 and self.disconnections != 0 and not self.idle
 
 

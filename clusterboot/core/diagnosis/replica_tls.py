@@ -23,13 +23,13 @@ def setting_problems(replica: View, primary: View, views: Views, evidence: Evide
         return
     uses_tls = setting == "yes"
     dialed_port = to_int(replica.info["master_port"])
-    has_tls_port = to_int(primary.config.get("tls-port", "")) > 0
-    # Right and wrong are relative to the replica's own tls-replication.
+    primary_has_tls_port = to_int(primary.config.get("tls-port", "")) > 0
+    # Of the primary's two ports, the right port is the one that matches the replica's tls-replication.
     right_port = peer_port(primary, tls=uses_tls)
     wrong_port = peer_port(primary, tls=not uses_tls)
     dials_wrong_port = dialed_port == wrong_port and dialed_port != right_port
     # A replica dials port 0 if it wants the plaintext port of a primary that has only a TLS port.
-    dials_absent_plaintext_port = has_tls_port and dialed_port == 0
+    dials_absent_plaintext_port = primary_has_tls_port and dialed_port == 0
     port_is_stale = dials_wrong_port or (uses_tls and dials_absent_plaintext_port)
     bus_chooses_plaintext = syncs_by_tls_cluster(replica) and not bus_has_tls(replica)
     remedy: Remedy
@@ -42,7 +42,7 @@ def setting_problems(replica: View, primary: View, views: Views, evidence: Evide
         )
         edit = f"add the TLS settings of {name} to its config file, including 'tls-replication {setting}'"
         remedy = _restart_remedy(name, edit, views, evidence)
-    elif not uses_tls and has_tls_port and dialed_port in (0, wrong_port):
+    elif not uses_tls and primary_has_tls_port and dialed_port in (0, wrong_port):
         # The replica dials either the absent plaintext port (0) or the TLS port.
         detail = f"It has 'tls-replication no', but {primary.name} expects TLS"
         # Primaries need the setting too, because a failover turns them into replicas.

@@ -35,8 +35,8 @@ _LOAD_STEP = (
 _UNCOMPARED_STEP = (
     "the sync may delete keys that only {name} has, so run SAVE on it and copy its data directory now"
 )
-# A replica with less uptime than this many seconds, plus its primary's sync delay, may be in a crash loop: it
-# crashes on every sync, and its supervisor restarts it.
+# In a crash loop, a replica crashes on every sync, and its supervisor restarts it. A crash loop is possible
+# if the replica's uptime is below the sum of this many seconds and its primary's sync delay.
 _CRASH_LOOP_SECONDS = 10
 
 
@@ -95,6 +95,7 @@ class _Replica:
         self.known_primary = primary  # its primary's name, or None if unknown
         self.primary = primary or "its primary"  # the same, for messages
         self.primary_view = views.get(primary) if primary else None
+        # The replica's INFO, updated with the newer INFO replication from the extra queries.
         self.info = {**view.info, **evidence.replication.get(view.name, {})}
         self.link = self.info.get("master_link_status", "unknown")  # the link to its primary: up, down, …
         address = Endpoint(self.info.get("master_host", ""), to_int(self.info.get("master_port", "")))
@@ -134,15 +135,18 @@ class _Replica:
         return later
 
     def problem(self, code: str, message: str, hint: str | None, **fields: Any) -> Problem:
+        """Return a problem about this replica and its primary."""
         return not_ready(code, message, node=self.name, peer=self.known_primary, hint=hint, **fields)
 
     def sync_problem(self, code: str, detail: str, hint: str | None, **fields: Any) -> Problem:
+        """Return a problem that says "A is not in sync with B", directly followed by `detail`."""
         message = f"{self.name} is not in sync with {self.primary}{detail}."
         return self.problem(code, message, hint, **fields)
 
     def lag_problem(
         self, detail: str, hint: str | None, *, transient: bool = False, **fields: Any
     ) -> Problem:
+        """Return a `sync_problem` with the general code "replica-out-of-sync"."""
         lasting = Lasting.TRANSIENT if transient else Lasting.NETWORK
         return self.sync_problem("replica-out-of-sync", detail, hint, lasting=lasting, **fields)
 
@@ -196,7 +200,7 @@ def _old_primary_address(replica: _Replica) -> Iterator[Problem]:
 
 def _tls_settings(replica: _Replica) -> Iterator[Problem]:
     if primary_view := replica.primary_view:
-        view = replace(replica.view, info=replica.info)
+        view = replace(replica.view, info=replica.info)  # `replica.info` is newer than the view's INFO
         yield from replica_tls.setting_problems(view, primary_view, replica.views, replica.evidence)
 
 
@@ -240,6 +244,7 @@ def _buffer_overflows(replica: _Replica) -> Iterator[Problem]:
 
 
 def _syncs_fail(replica: _Replica) -> Iterator[Problem]:
+    """Detect syncs that kept starting over while the evidence was collected."""
     if not replica.syncs_keep_restarting:
         return
     name = replica.name
@@ -304,8 +309,8 @@ def _lacks_permission(replica: _Replica) -> Iterator[Problem]:
 
 def _cannot_log_in(replica: _Replica) -> Iterator[Problem]:
     if replica.auth_error:
-        # Advise setting masterauth on all nodes. A primary with an old value could not replicate after a
-        # failover.
+        # Advise setting masterauth on all nodes, because a primary with an old value could not replicate
+        # after a failover. That remedy is for the default user, so a replica with masteruser gets a hint.
         remedy = masterauth_remedy(replica.views, replica.nodes)
         if replica.evidence.masteruser.get(replica.name):
             remedy = {"hint": f"set masterauth and masteruser on {replica.name}; {replica.evidence.rerun}"}
@@ -342,7 +347,7 @@ def _waits_for_sync(replica: _Replica) -> Iterator[Problem]:
         if primary_view and bytes_ahead(replica.view, primary_view) <= 0:
             sooner = f", or start it immediately with CONFIG SET repl-diskless-sync-delay 0 on {primary}"
     elif rejects_config:
-        cause = "has not started the sync"
+        cause = "has not started the sync"  # without CONFIG, the delay is unknown
     else:
         # If there is no delay, the primary is waiting for another save to finish.
         cause = "has not started the sync, which happens while another save is running"
@@ -358,8 +363,8 @@ def _waits_for_sync(replica: _Replica) -> Iterator[Problem]:
             "the extra options"
         )
     problem = problem.with_remarks(replica.overflow_remark)
-    # Such a long delay means that the user has put full syncs on hold.
-    if delay > HOLD_MIN_SECONDS:
+    is_on_hold = delay > HOLD_MIN_SECONDS  # the user puts full syncs on hold by setting a very long delay
+    if is_on_hold:
         problem = _with_hold_advice(problem, replica.views)
     yield problem
 

@@ -46,6 +46,7 @@ class Timing(NamedTuple):
 
     def is_often_late(self, limit: float) -> bool:
         """Return whether at least `LATE_REPLIES` replies took `limit` seconds or longer."""
+        # `response` is the fastest of the `LATE_REPLIES` slowest replies, so if it is late, all of them are.
         return len(self.replies) >= LATE_REPLIES and self.response >= limit
 
 
@@ -61,7 +62,7 @@ def usual_times(timings: Mapping[str, Timing]) -> dict[str, float]:
         if timing.zone in medians:
             return medians[timing.zone]
         # The only node in a zone may simply be far away. So use its fastest reply as its baseline, unless
-        # the overall median is higher.
+        # the overall median is higher. A node with a slow command gets no such allowance.
         if timing.zone and not timing.slow_command:
             return max(overall, min(timing.replies))
         return overall

@@ -58,8 +58,10 @@ class Verdict(NamedTuple):
     """Whether the cluster is Ready or at least a mesh, and what is wrong with each node.
 
     `reasons` explain why the cluster is not Ready, and are filled in by `diagnosis.reasons`. `links` counts
-    the links that nodes see, out of `total_links` = N(N-1). `covered` holds the slots that have an owner.
-    `served` holds the slots for which clients get replies (`served_slots`).
+    the links that nodes see, out of `total_links` = N(N-1).
+
+    `covered` holds the slots that have an owner (from `Views.served_slots`). `served` holds only the slots
+    for which clients get replies (from this module's `served_slots`), or None if that is unknown.
     """
 
     ready: bool
@@ -172,7 +174,8 @@ class Judge:
         self.names = {node_id: name for name, node_id in ids.items()}
         self.mesh_only = mesh_only
         self._gone = gone
-        # Keyed by the id() of each `Peer`. The `_PeerCheck` keeps the `Peer` alive, so no id() is reused.
+        # The cached check of each CLUSTER NODES line, keyed by the id() of the line's `Peer`. The
+        # `_PeerCheck` keeps the `Peer` alive, so no id() is reused.
         self._lines: dict[int, _PeerCheck] = {}
         # For each node name, the lines that were compared most recently, and the result of that comparison.
         self._latest_peers: dict[str, tuple[Peer, ...]] = {}

@@ -8,7 +8,8 @@ from math import inf
 from clusterboot.errors import Exit, Lasting, Problem
 
 # For each kind of problem, how many seconds it must stay unchanged before it counts as persistent.
-# For comparison, a replica retries its connection every second.
+# For comparison, a replica retries its connection every second. By default, a kind without an entry never
+# counts as persistent.
 _CONFIRM_SECONDS = {Lasting.NETWORK: 10.0, Lasting.UNTIL_FIXED: 2.0, Lasting.RISKS_KEYS: 0.0}
 
 

@@ -47,7 +47,7 @@ def unexpected_sources(bus: BusView, gap: Gap, evidence: Evidence) -> set[str]:
     When both nodes share a host, the source is either 127.0.0.1 or the address that the peer dialed. The node
     then has a handshake with itself. After a MEET, it may instead list the peer's ID at that source address.
     """
-    if not _announces_no_ip(bus, gap.peer):
+    if not _is_dialed_at_source(bus, gap.peer):
         return set()
     peer_port = bus.views[gap.peer].me.port
     hosts = set()
@@ -67,8 +67,8 @@ def unexpected_sources(bus: BusView, gap: Gap, evidence: Evidence) -> set[str]:
     return hosts
 
 
-def _announces_no_ip(bus: BusView, name: str) -> bool:
-    """Whether a node announces no address, so that its peers use the source address of its packets."""
+def _is_dialed_at_source(bus: BusView, name: str) -> bool:
+    """Whether peers dial a node at the source address of its packets, because it announces no address."""
     return bus.views[name].config.get(ANNOUNCE_IP) == "" and bus.nodes[name].announce is None
 
 
@@ -103,9 +103,10 @@ def is_ambiguous(bus: BusView, gap: Gap, evidence: Evidence) -> bool:
     that the node dialed is no longer visible.
     """
     client_address = Endpoint(gap.address.host, bus.views[gap.peer].me.port)
-    tried = client_address in evidence.handshakes.get(gap.node, ())
-    open_here = evidence.ports.get(gap.address) == "open"
-    return gap.kind == "one-sided" and open_here and not tried and _announces_no_ip(bus, gap.peer)
+    tried_right_address = client_address in evidence.handshakes.get(gap.node, ())
+    open_from_here = evidence.ports.get(gap.address) == "open"
+    may_be_firewall = gap.kind == "one-sided" and open_from_here
+    return may_be_firewall and not tried_right_address and _is_dialed_at_source(bus, gap.peer)
 
 
 def ambiguous_gap_problem(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Problem:
@@ -133,7 +134,7 @@ def _announce_commands(bus: BusView) -> tuple[str, ...]:
     Every node needs cluster-announce-ip. If a peer lacks the setting, the nodes that have it lose track of
     that peer as soon as the peer sends its next ping (nodeUpdateAddressIfNeeded).
     """
-    names = (name for name in bus.names if _announces_no_ip(bus, name))
+    names = (name for name in bus.names if _is_dialed_at_source(bus, name))
     return config_set_lines({name: {ANNOUNCE_IP: bus.bus_endpoint(name).host} for name in names})
 
 
@@ -155,6 +156,7 @@ def _announces_own_port(view: View) -> bool:
 def mapped_port_problem(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Problem:
     """Return the problem for nodes that announce their port inside a container, not the published port."""
     names = peers_of(gaps)
+    # Advise new settings for every node whose port is mapped, not only for the peers of `gaps`.
     settings = {}
     for name in bus.names:
         host = bus.bus_endpoint(name).host
@@ -264,7 +266,7 @@ def _has_banned(bus: BusView, evidence: Evidence, node: str, peer: str) -> bool:
         return False
     probe = evidence.ports.get(bus.bus_endpoint(peer))
     if probe is not None and probe != "open":
-        return False
+        return False  # the peer's bus port is unreachable, which explains the symptom without a ban
     gap = bus.gaps.get((node, peer))
     if gap is not None and gap.kind == "handshake":
         # A ban aborts a handshake immediately, so a handshake that persists has a different cause.
@@ -296,7 +298,7 @@ def forgotten_problem(bus: BusView, evidence: Evidence, peer: str, nodes: Sequen
     caveat = "" if dropping else ". Alternatively, gossip about it may still be spreading"
     if evidence.ran_forget.issuperset(nodes):
         ran_forget = list(nodes)
-    else:  # some of `nodes` are not known to have run FORGET, so name all nodes that are
+    else:  # some of `nodes` may only have heard of the ban, so name the nodes that did run FORGET
         ran_forget = [name for name in bus.names if name in evidence.ran_forget]
     cause = f"{with_verb(ran_forget, 'was')} told to forget a node (INFO commandstats)"
     message = f"{symptom}. {cause}, most likely {peer}, and a forgotten node is rejected for 60 s{caveat}."
