@@ -56,13 +56,14 @@ def _warnings(situation: Situation) -> tuple[Problem, ...]:
     """Return the warnings, advising --rebalance where it would separate replicas from their primaries."""
     topology = situation.topology
     formats = situation.formats
-    before = situation.final.placement.primary_of
-    # `difference_warnings` also yields the warnings about shared zones and hosts, but with their usual hints.
+    planned = situation.final.placement.primary_of
+    # `difference_warnings` yields the warnings about shared zones and hosts with their usual hints. Build the
+    # same warnings here, and map each to a copy that advises --rebalance if that would help.
     with_new_hint = {}
-    warning_by_domain = shared_domain_warnings(topology.without_leaving, before, formats)
+    warning_by_domain = shared_domain_warnings(topology.without_leaving, planned, formats)
     for domain, problem in warning_by_domain.items():
         rebalanced = final_target(topology, situation.current, formats, rebalance=True)
-        hint = rebalance_hint(domain, topology, before=before, after=rebalanced.placement.primary_of)
+        hint = rebalance_hint(domain, topology, before=planned, after=rebalanced.placement.primary_of)
         if hint:
             with_new_hint[problem] = problem.with_hint(hint)
     return tuple(with_new_hint.get(problem, problem) for problem in difference_warnings(situation))

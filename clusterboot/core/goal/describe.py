@@ -46,7 +46,8 @@ def describe_cluster(answers: Answers) -> Topology:
         if is_primary:
             nodes[id_] = nodes[id_]._replace(slots=declared_slots[id_])
         else:
-            primary = nodes[root].name if root in slots_by_primary else None
+            root_is_primary = root in slots_by_primary
+            primary = nodes[root].name if root_is_primary else None
             nodes[id_] = nodes[id_]._replace(role="replica", replica_of=primary)
     silent = [nodes[id_].name for id_ in order if id_ not in answers]
     return Topology(
@@ -110,7 +111,7 @@ def describe_with_access(topology: Topology, views: Views, directory: Path) -> T
             auth = listed[node.name].auth
         else:
             zone = None
-            auth = topology.nodes[0].auth
+            auth = topology.nodes[0].auth  # assume that an unlisted member has the first node's login
         if auth and auth.password:
             auth = Auth(auth.username, password_env=variable_for(auth.password))
         elif auth:
@@ -147,6 +148,7 @@ def _member_lines(answers: Answers) -> tuple[dict[str, Peer], list[str]]:
             members[id_] = best._replace(flags=best.flags | {"slave"})
         else:
             members[id_] = best
+    # A member that does not answer is gone if it has no address, or if another member has the same address.
     members_per_address = Counter(peer.address for peer in members.values())
     silent = {id_: peer for id_, peer in members.items() if id_ not in answers}
     gone = [id_ for id_, peer in silent.items() if not peer.ip or members_per_address[peer.address] > 1]
@@ -225,6 +227,7 @@ def _slots_to_declare(owned: Mapping[str, Slots]) -> Mapping[str, Slots | None]:
     moves_to_even_out = plan_moves(complete, equal_weights)
     if moves_to_even_out:
         return complete
+    # The slots are evenly distributed, so only the primaries without slots need the key (`slots: none`).
     return {id_: None if slots else NO_SLOTS for id_, slots in owned.items()}
 
 

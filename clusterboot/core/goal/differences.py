@@ -84,6 +84,7 @@ def _primary_count_differs(situation: Situation) -> Iterator[Problem]:
     fresh = situation.fresh
     wanted = sum(1 for place in fresh.places.values() if place.role == "primary")
     if topology.primaries:
+        # The `primaries` key lets the run change the number of primaries, so count them after the run.
         roles = [situation.after_run.places[node.name].role for node in topology.nodes]
         serving = roles.count("primary")
     else:
@@ -185,7 +186,7 @@ def role_warnings(
             continue
         if primary not in fresh.places:
             continue  # a retiring primary has no place in the fresh layout
-        swapped = fresh.places[primary].primary == name
+        swapped = fresh.places[primary].primary == name  # in a new cluster, `primary` would replicate `name`
         # Do not suggest swapping back after an upgrade. An upgrade promotes the node with the newer version,
         # and the node with the older version should not take over again.
         upgraded = not rdb_readable(sent=formats.get(primary), reader=formats.get(name))
@@ -261,12 +262,12 @@ def _majority_at_risk(topology: Topology, current: Places, formats: RdbFormats) 
         return
     declared = declared_primaries(topology)
     # Simulate failovers that move primaries out of crowded domains.
-    not_replaced = set(primaries)
+    still_primary = set(primaries)
     counts_after = counts.copy()
     to_promote: list[str] = []
     for replica, place in current.items():
         primary = place.primary
-        if primary is None or primary not in not_replaced:
+        if primary is None or primary not in still_primary:
             continue
         if primary in declared or declared_role(nodes[replica]) == "replica":
             continue  # the topology specifies these roles
@@ -274,8 +275,9 @@ def _majority_at_risk(topology: Topology, current: Places, formats: RdbFormats) 
         entered = domains(replica) - domains(primary)
         relieves = any(counts_after[domain] > limit for domain in vacated)
         has_room = all(counts_after[domain] < limit for domain in entered)
+        # After the failover, the old primary syncs from the promoted replica, so it must read that format.
         if relieves and has_room and rdb_readable(sent=formats.get(replica), reader=formats.get(primary)):
-            not_replaced.remove(primary)
+            still_primary.remove(primary)
             to_promote.append(replica)
             counts_after.update(entered)
             counts_after.subtract(vacated)
@@ -299,23 +301,23 @@ def replica_count_warnings(
     may still be Ready, but if a primary without replicas fails, its slots are lost. `fresh` is the topology's
     layout for fresh nodes. `target` is the planned layout, which includes the replicas that have yet to join.
     """
-    actual = Counter(target.primary_of.values())
+    planned = Counter(target.primary_of.values())
     wanted = _wanted_replicas(topology, fresh)
     owners = (name for name, place in target.places.items() if place.role == "primary" and place.slots)
-    lacking = [name for name in owners if name in current and actual[name] < wanted[name]]
+    lacking = [name for name in owners if name in current and planned[name] < wanted[name]]
     if not lacking:
         return
-    primary_of = {name: place.primary for name, place in current.items() if place.primary}
-    spares = (name for name, primary in primary_of.items() if actual[primary] > wanted.get(primary, 0))
+    primary_now = {name: place.primary for name, place in current.items() if place.primary}
+    spares = (name for name, primary in primary_now.items() if planned[primary] > wanted.get(primary, 0))
     spare = next(spares, None)
     hint = f"add a node to the topology and run '{UP}', which adds it as a replica"
     if spare:
-        hint = f"'{REBALANCE}' reassigns {spare}, a spare replica of {primary_of[spare]}; or {hint}"
+        hint = f"'{REBALANCE}' reassigns {spare}, a spare replica of {primary_now[spare]}; or {hint}"
     elif topology.primaries and len(target.primary_of) < len(fresh.primary_of):
         hint = f"run '{REBALANCE}' to turn the extra primaries into replicas"
     details = []
     for name in lacking:
-        count_or_none = actual[name] or "none"
+        count_or_none = planned[name] or "none"
         details.append(f"{name} has {count_or_none} of {wanted[name]}")
     primaries_have = count_of(len(lacking), "primary has", "primaries have")
     message = f"{primaries_have} fewer replicas than the topology calls for: {join_few(details)}."

@@ -105,10 +105,12 @@ def examine(
         # An unconfirmed refusal counts only if the previous look had it too.
         seen_only_once = adopted.unconfirmed.difference(seen_before)
         refusals += tuple(problem for problem in adopted.refusals if problem not in seen_only_once)
+        # A run that only forms the mesh needs no replication. But if a node is away, `primary_of` has the
+        # existing replicas, and those are always checked.
         if away or not mesh_only:
             refusals += preflight.replication_refusals(primary_of, views, topology.nodes)
     if not away and not views.fresh:
-        urgent = rescue.urgent_problems(views, ids={})
+        urgent = rescue.urgent_problems(views, ids={})  # `ids` is only for nodes that are away
         # Do not refuse because of a transient problem. If a replica is about to take over, the run waits.
         lasting = tuple(problem for problem in urgent if not problem.transient)
         refusals = prioritize(lasting + refusals)

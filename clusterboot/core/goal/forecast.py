@@ -41,6 +41,7 @@ def forecast_run(
     before, down = _members(views, names)
     if not rebalance:
         places = dict(goal.target.places)
+        # A member outside the target keeps its place, unless it is down. It then has no slots and no primary.
         for name, place in before.items():
             if name not in places:
                 places[name] = FRESH if name in down else place
@@ -151,11 +152,13 @@ def _play_stages(
         final = final_target(topology, current, formats, rebalance=True)
         # As in a real run, one plan covers both the joining of new nodes and the first stage after that.
         places = next_target(topology, current, final).places
+        # Pass no leavers. They only add steps that remove members, and such steps change no place.
         stages = plan_stages(topology, current, final, leavers=(), views=views, contents=contents)
         if stages:
-            # Apply all failovers at once. Each failover is a stage of its own, but planning again after each
-            # one would be slow for hundreds of shards. The run's first stage is the exception. A new plan
-            # must follow it, because the nodes that have just joined may take over in that plan.
+            # Apply only the next stage, and then plan again. Failovers are applied all at once instead: each
+            # is a stage of its own, and planning after each would be slow for hundreds of shards. The run's
+            # first stage is always applied alone, because the nodes that have just joined may take over in
+            # the plan that follows.
             failovers = [step for step in chain.from_iterable(stages) if isinstance(step, Failover)]
             is_first_stage = not done
             steps: Sequence[Step] = stages[0]

@@ -56,12 +56,13 @@ def surplus_primaries(
     """
     declared = declared_primaries(topology)
     to_promote = _replicas_to_promote(topology, current, successors)
-    too_many = len(successors) + len(to_promote) - primary_count(topology)
+    too_many = len(successors) + len(to_promote) - primary_count(topology)  # negative if there are too few
+    # A primary may be demoted only if the topology does not list its successor as a primary.
     undeclared = [name for name, successor in successors.items() if successor not in declared]
     # If the topology lists a new node as a primary, a primary without slots is demoted to make room for it.
     # This happens even if the topology does not set `primaries`.
     joining_count = len(declared - current.keys())
-    too_many_once_joined = max(0, too_many + joining_count)  # `too_many` is negative if there are too few
+    too_many_once_joined = max(0, too_many + joining_count)
     demote_count = min(joining_count, too_many_once_joined)
     if topology.primaries:
         demote_count = max(demote_count, too_many)
@@ -112,8 +113,8 @@ def spare_replicas(
     missing_count = primary_count(topology) - len(taken)
     # Barred replicas have cluster-replica-no-failover yes. Use them only if there are too few other replicas.
     barred_worst_first = [node for node in reversed(spare) if node.name in topology.barred]
-    excess = max(0, len(spare) - missing_count)
-    unwanted = barred_worst_first[:excess]
+    unneeded_count = max(0, len(spare) - missing_count)
+    unwanted = barred_worst_first[:unneeded_count]
     candidates = [node for node in spare if node not in unwanted]
     replica_counts = Counter(
         current[node.name].primary for node in topology.nodes if node.name in non_primaries
@@ -189,7 +190,8 @@ def _pick_spares(
         ranks = {node.name: rank(node) for node in spare}
         lowest = min(ranks.values())
         best = [node for node in spare if ranks[node.name] == lowest]
-        # On a tie, pick from the host with the fewest candidates. Later picks may leave that host with none.
+        # On a tie, pick from the host with the fewest candidates. That host may have no candidate left for a
+        # later pick.
         candidates_per_host = Counter((node.zone, node.host) for node in best)
         picked = min(best, key=lambda node: candidates_per_host[node.zone, node.host])
         spare.remove(picked)

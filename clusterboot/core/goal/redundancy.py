@@ -172,26 +172,27 @@ def _keeping_edits(rule: _Rule, topology: Topology, before: Places, after: Place
     replicas = topology.replicas
     if any(old_replicas.values()):
         replicas = max(1, replicas)
-    missing_nodes = enough_primaries * (1 + replicas) - len(after)
+    missing_count = enough_primaries * (1 + replicas) - len(after)
     with_more_nodes = []
-    if missing_nodes > 0:
+    if missing_count > 0:
+        # These nodes are placeholders for planning, each on a host of its own. They are never contacted.
         added = [
-            Node(f"new node {number}", host=f"new host {number}", port=1) for number in range(missing_nodes)
+            Node(f"new node {number}", host=f"new host {number}", port=1) for number in range(missing_count)
         ]
         bigger = topology._replace(nodes=(*topology.nodes, *added))
         with_more_nodes = [bigger, bigger._replace(primaries=enough_primaries)]
 
-    working = []  # the first edit from each list that satisfies the rule
+    good_edits = []  # the first edit from each list that satisfies the rule
     for options in (with_same_nodes, with_more_nodes):
         for edited in options:
             if edited == topology:
                 continue
             if _satisfies(rule, edited, before, after, wanted_replicas=topology.replicas):
-                working.append(edited)
+                good_edits.append(edited)
                 break
     # List an edit that lowers `replicas` last, because it gives up another kind of redundancy.
-    keeping_replicas = [edited for edited in working if edited.replicas >= topology.replicas]
-    lowering_replicas = [edited for edited in working if edited.replicas < topology.replicas]
+    keeping_replicas = [edited for edited in good_edits if edited.replicas >= topology.replicas]
+    lowering_replicas = [edited for edited in good_edits if edited.replicas < topology.replicas]
     for edited in keeping_replicas + lowering_replicas:
         yield _describe_edit(topology, edited)
 
@@ -217,6 +218,7 @@ def _satisfies(rule: _Rule, edited: Topology, before: Places, after: Places, *, 
     # Apply the rule with the original value of `replicas`. Otherwise, lowering that value would be enough to
     # satisfy the rule.
     to_check = edited._replace(replicas=wanted_replicas)
+    # Whatever the rule is, an edit must not give up automatic failover either.
     for outcome in (if_edited_before, if_edited_after):
         if rule(to_check, before, outcome) or _too_few_primaries(to_check, before, outcome):
             return False

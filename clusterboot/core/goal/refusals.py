@@ -143,6 +143,7 @@ def _keys_without_slots(situation: Situation) -> Iterator[Problem]:
         # owners' copies.
         return
     for name, view in views.items():
+        # Keys are legitimate on a slot owner, on a replica, and on a node with a slot move in progress.
         may_have_keys = view.me.slots or view.me.is_replica or view.me.has_open_slots
         if may_have_keys or not view.key_count:
             continue
@@ -159,6 +160,7 @@ def _keys_without_slots(situation: Situation) -> Iterator[Problem]:
 
 
 def _load_not_tracked(situation: Situation) -> Iterator[Problem]:
+    """Refuse to balance by load if a slot owner is too old to track load (`stats_on_value` is empty)."""
     balances_by_load = situation.rebalance and situation.topology.balance == "load"
     if balances_by_load and not situation.measured:
         for view in situation.views.primaries:
@@ -171,7 +173,7 @@ def _unpromotable_replicas(situation: Situation) -> Iterator[Problem]:
     if not situation.rebalance:
         return
     declared = declared_primaries(situation.topology.without_leaving)
-    for name in situation.final.placement.primary_of:
+    for name in situation.final.placement.primary_of:  # the nodes that end up as replicas
         if name in declared and name in situation.current:
             primary = situation.current[name].primary
             message = (
@@ -282,6 +284,7 @@ def _writes_would_stop(situation: Situation) -> Iterator[Problem]:
     commands = (call_line(stricter, f"CONFIG SET min-replicas-to-write {new_minimum}"), REBALANCE)
     staying = [name for name in stricter if name not in situation.topology.leaving]
     original_settings = {name: {"min-replicas-to-write": needed[name]} for name in staying}
+    # The text shows `commands` and then how to restore the setting. Scripts get only `commands`.
     extra_lines = list(commands)
     extra_lines.append(f"{when}, restore the setting:")
     extra_lines.extend(config_set_lines(original_settings))
@@ -303,7 +306,7 @@ def _fewest_replicas(situation: Situation, at_end: Counter[str]) -> dict[str, in
     fewest: dict[str, int] = {}
     for node in situation.topology.without_leaving.nodes:
         name = node.name
-        may_own_slots = node.slots != NO_SLOTS
+        may_own_slots = node.slots != NO_SLOTS  # true unless the node has `slots: none`
         if may_own_slots and final.placement.places[name].role == "primary":
             if name in losing_replicas:
                 fewest[name] = min(at_end[name], midway[name])
