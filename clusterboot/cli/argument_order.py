@@ -30,7 +30,10 @@ def is_topology(path: Path) -> bool:
 
 
 def missing_topology_error(command: str, path: Path, flags: str) -> UsageError:
-    """Return the error for a `backup` or `restore` that was given `path` but no topology file."""
+    """Return the error for a `backup` or `restore` that was given `path` but no topology file.
+
+    `flags` are options of `restore`, which the corrected command repeats.
+    """
     if command == "restore":
         hint = "add the topology file of the cluster to write to:"
         line = f"clusterboot restore {_quoted(path)} TARGET.yaml{flags}"
@@ -115,6 +118,7 @@ def _quoted(*paths: Path) -> str:
 
 def _without_password(path: Path) -> str:
     if is_node_address(path):
+        # Anything other than a plain host and port, such as a URL, may contain a password.
         return str(path) if _HOST_AND_PORT.fullmatch(str(path)) else "HOST:PORT"
     if os.path.lexists(path):  # a real file name is shown even if it looks like a login
         return str(path)

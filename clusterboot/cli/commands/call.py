@@ -71,6 +71,7 @@ def call(
         role = "replica"
     wanted = nodes or []  # without --node, `chosen_nodes` chooses every node
     options = ConnectOptions(timeout=timeout, ask_pass=ask_pass)
+    # `chosen_nodes` also serves as the check, which rejects an unknown --node before the password prompt.
     access = load_access(file, options, check=partial(chosen_nodes, wanted))
     note_default_file(shell.note, file, access.topology)
 
@@ -79,9 +80,9 @@ def call(
         listed = {node.name for node in access.topology.nodes}
         has_retiring_node = any(name not in listed for name in names)
         if has_retiring_node:
-            # Also accept retiring nodes, because they are still members and hints may name them with --node.
-            members = await _add_retiring_nodes(fleet, access.topology)
-            chosen_nodes(wanted, members)  # raises for a node that has already left
+            # --node may name a retiring node, because such a node is still a member and hints may name it.
+            topology_with_retiring = await _add_retiring_nodes(fleet, access.topology)
+            chosen_nodes(wanted, topology_with_retiring)  # only a check: raises if the node has already left
         role_errors: list[Problem] = []
         if role is not None:
             names, role_errors = await operation.nodes_with_role(fleet, names, role)
@@ -102,10 +103,10 @@ async def _add_retiring_nodes(fleet: Fleet, topology: Topology) -> Topology:
     from clusterboot.core.safety.leaving import retiring_nodes
 
     look = await look_at(fleet, [node.name for node in topology.nodes])
-    leaving = {node.name: node for node in retiring_nodes(topology, look.views)}
-    for node in leaving.values():
+    retiring_by_name = {node.name: node for node in retiring_nodes(topology, look.views)}
+    for node in retiring_by_name.values():
         fleet.add(node)
-    return topology._replace(nodes=(*topology.nodes, *leaving.values()), retire=())
+    return topology._replace(nodes=(*topology.nodes, *retiring_by_name.values()), retire=())
 
 
 def _print_result(shell: Shell, result: CallResult, command: Sequence[str]) -> None:

@@ -80,8 +80,9 @@ def down(
         topology = access.topology
         deadline = access.deadline
         reset_names = _reset(shell, file, access, yes=yes, flush=flush)
-    elif str(file) == STDIN or not _is_missing(file):
+    elif str(file) == STDIN or _may_exist(file):
         topology, deadline = read_with_deadline(file, options)
+    # With or without --reset, look for a spawned cluster, and stop its servers.
     if topology is None:  # the argument may be a spawned cluster's name
         key = record_key_by_name(str(file))
         seconds = timeout or _DEFAULT_TIMEOUT
@@ -96,8 +97,9 @@ def down(
         result = DownResult(stopped=stopped, gone=gone, reset=reset_names, kept=keep_data)
     elif reset:
         result = DownResult(reset=reset_names)
-    elif topology is not None:  # these nodes were not spawned, so they are left as they are
-        result = DownResult(left=tuple(node.name for node in topology.nodes))
+    elif topology is not None:  # these nodes were not spawned
+        left_alone = tuple(node.name for node in topology.nodes)
+        result = DownResult(left=left_alone)
     else:
         set_hint_file(file)
         # Report an error, even though the cluster may already be stopped. A stopped cluster leaves no record,
@@ -127,13 +129,15 @@ def _has_terminal() -> bool:
     return sys.stdin.isatty() and sys.stderr.isatty()
 
 
-def _is_missing(file: Path) -> bool:
-    """Return whether the file does not exist. Other errors are reported when it is read."""
+def _may_exist(file: Path) -> bool:
+    """Return False only if the file is certainly missing."""
     try:
         file.stat()
-    except (OSError, ValueError) as error:
-        return isinstance(error, FileNotFoundError | NotADirectoryError)
-    return False
+    except (FileNotFoundError, NotADirectoryError):
+        return False
+    except (OSError, ValueError):
+        return True  # this error is reported when the file is read
+    return True
 
 
 def _reset(shell: Shell, file: Path, access: Access, *, yes: bool, flush: bool) -> tuple[str, ...]:

@@ -37,6 +37,7 @@ _SUBJECT_KIND_BY_VERB = {
 @command("clusterboot fault failover order:1", "clusterboot fault heal topology.yaml")
 def fault(
     shell: Shell,
+    # The verb and the subject are not paths. `any_path` only turns off the completion of topology files.
     verb: Annotated[str, argument("One of the verbs above.", complete=any_path, metavar="VERB")],
     subject: Annotated[
         str | None, argument("A key, or a node's name or address.", complete=any_path, metavar="KEY|NODE")

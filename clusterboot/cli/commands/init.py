@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from clusterboot.wire.client import Fleet
     from clusterboot.wire.traffic import OnExchange
 
-_LOCAL_PORT = 7001
+_FIRST_LOCAL_PORT = 7001
 _LAST_PORT = 55535  # a higher client port leaves no room for the bus port
 # A password from --ask-pass is not saved. The topology file names this environment variable instead.
 _AUTH_VARIABLE = "REDIS_PASSWORD"
@@ -141,8 +141,9 @@ def init(
         placement = place_nodes(topology)
         warnings = (*placement.warnings, *topology.warnings)
         if password_env is not None:
-            warnings += _unset_password_warnings(topology)
-        # Do not suggest --spawn if the user named the nodes, because such nodes are usually running already.
+            warnings += _missing_password_warnings(topology)
+        # Suggest --spawn only for the default local nodes, without TLS. Nodes that the user has named are
+        # usually running already.
         can_spawn = not named_nodes and topology.tls is None
         next_step = "up --spawn" if can_spawn else "up"
     else:
@@ -217,7 +218,7 @@ def _check_options(given: Set[str]) -> None:
         raise usage_error("--ask-pass needs --from.", "omit --ask-pass; 'init' connects only with --from")
 
 
-def _unset_password_warnings(topology: Topology) -> tuple[Problem, ...]:
+def _missing_password_warnings(topology: Topology) -> tuple[Problem, ...]:
     """Return a warning if the password variable is not set.
 
     The user may have given the password itself instead of a variable name, and the password would then end up
@@ -238,6 +239,7 @@ def _as_warnings(problems: Sequence[Problem]) -> tuple[Problem, ...]:
 
 
 def _one_address_error(source: str) -> UsageError:
+    """Return the error for --from with several addresses, or with the file and the address swapped."""
     from clusterboot.cli.argument_order import is_topology
 
     if is_topology(Path(source)):
@@ -261,10 +263,10 @@ def _new_text(
         for address_list in addresses:
             entries.extend(split_list(address_list))
     elif local_count == 1:
-        entries = [f"127.0.0.1:{_LOCAL_PORT}"]
+        entries = [f"127.0.0.1:{_FIRST_LOCAL_PORT}"]
     else:
-        last_port = _LOCAL_PORT + local_count - 1
-        entries = [f"127.0.0.1:{_LOCAL_PORT}-{last_port}"]
+        last_port = _FIRST_LOCAL_PORT + local_count - 1
+        entries = [f"127.0.0.1:{_FIRST_LOCAL_PORT}-{last_port}"]
     nodes = parse_nodes(entries, option=option_label)
     # Fewer than 6 nodes get no replicas by default, because surviving the loss of a primary requires three
     # primaries, each with a replica.
@@ -285,7 +287,7 @@ def _spare_address(nodes: Sequence[Node]) -> Endpoint:
     for port in range(last.port + 1, _LAST_PORT + 1):
         if port not in taken:
             return Endpoint(last.host, port)
-    return Endpoint(last.host, _LOCAL_PORT)  # no higher port is free, so wrap around to a low port
+    return Endpoint(last.host, _FIRST_LOCAL_PORT)  # no higher port is free, so wrap around to a low port
 
 
 def _describe_cluster(
@@ -305,6 +307,7 @@ def _describe_cluster(
     if len(source_nodes) > 1:
         raise _one_address_error(source)
     # Validate the login and TLS options by loading them as a topology file with one node, the seed.
+    # With --ask-pass, leave out the login, because a topology file cannot have a username without a password.
     seed_auth = None if options.ask_pass else given_auth
     seed_text = starter_yaml([source], seed_auth, tls)
     seed_topology = load_generated(seed_text, file_label)
@@ -316,19 +319,19 @@ def _describe_cluster(
 
         async def look(fleet: Fleet) -> tuple[Topology, tuple[Problem, ...]]:
             answers = await discover(seed, fleet, access.deadline.remaining())
-            topology = describe_cluster(answers)
+            described = describe_cluster(answers)
             views = {}
             for _endpoint, view in answers.values():
                 views[view.name] = view
-            clones = await find_clones(fleet, topology, Views(views))
-            return topology, clones
+            clones = await find_clones(fleet, described, Views(views))
+            return described, clones
 
-        topology, clones = run_async(access.with_fleet(look, on_exchange=on_exchange))
-    warnings = topology.warnings + _as_warnings(clones)
+        live_topology, clones = run_async(access.with_fleet(look, on_exchange=on_exchange))
+    warnings = live_topology.warnings + _as_warnings(clones)
     written_auth = given_auth
     if options.ask_pass:
         written_auth = Auth(username, password_env=_AUTH_VARIABLE)
         message = f"the password is not saved, so the topology reads it from the variable {_AUTH_VARIABLE}."
         hint = f"run 'export {_AUTH_VARIABLE}=…' first, or change 'auth' in the topology"
         warnings += (warning("password-not-written", message, hint=hint),)
-    return live_cluster_yaml(topology, seed.address, written_auth, tls), warnings
+    return live_cluster_yaml(live_topology, seed.address, written_auth, tls), warnings

@@ -221,6 +221,7 @@ class _Run:
         self._shell.changed = True
 
     async def confirm(self, progress: Callable[[], FollowProgress]) -> None:
+        """Return once the cutover may begin. This is called again if a new warning follows the answer."""
         with self._report.paused():
             if not self._undo_line_shown:
                 note = "From the cutover on, even if this run is killed, the source refuses writes. "
@@ -236,6 +237,7 @@ class _Run:
                     return
                 input_has_ended = answer is None
                 if input_has_ended or answer in ("n", "no"):
+                    # Do not raise Refused, whose exit status promises that nothing was changed.
                     raise OutOfTime.of("not-confirmed", "the cutover was not confirmed.")
 
     async def switch(self) -> None:
@@ -321,6 +323,7 @@ class _Run:
         return problem.with_remarks("then start over with:")._replace(extra_lines=lines)
 
     def _reworded(self, problem: Problem) -> Problem:
+        """Return the problem with the hint, the command lines and the exit status that fit this run."""
         from clusterboot.cli.copying import problem_after_writes
 
         hint = _HINT_BY_CODE.get(problem.code)
@@ -333,6 +336,7 @@ class _Run:
         return problem_after_writes(problem) if self._shell.changed else problem
 
     def _restore_lines(self, options: Sequence[str]) -> tuple[str, ...]:
+        """Return the command lines that copy the keys with `restore` and its `options` instead."""
         target_words = shlex.quote(self._sides[-1].name)
         if self._ask_pass:
             target_words += " --ask-pass"
@@ -390,7 +394,8 @@ async def _ask(question: str) -> str | None:
     loop.add_reader(stdin_descriptor, readable.set)
     try:
         await readable.wait()
-        with guard_stderr():  # the terminal may be gone
+        # The terminal may be gone. `guard_stderr` ignores that error for a read too, so `line` stays empty.
+        with guard_stderr():
             line = os.read(stdin_descriptor, 4096)
     finally:
         loop.remove_reader(stdin_descriptor)

@@ -32,12 +32,13 @@ def plan(
     from clusterboot.disk.topology_file import display_name
 
     file = path or default_file()
+    # `-o json` on the command line overrides --format, and --format overrides a default from the environment.
     wants_text = form in ("table", "commands", "mermaid")
-    if wants_text:  # --format overrides a JSON default from the environment
+    if wants_text:
         shell.ignore_env_default("output")
     if form == "json":
         shell.json = True
-    elif shell.json:  # but -o json on the command line overrides --format
+    elif shell.json:
         form = "json"
     result = plan_fresh(file, strategy)
     shell.warn(result.warnings)

@@ -264,8 +264,9 @@ def _with_resume_command(problems: Sequence[Problem], resume: str) -> tuple[Prob
     lists_commands_first = len(commands) > 0 and fix == commands
     if lists_commands_first:
         first = first._replace(extra_lines=(*fix, resume, *undo))
+    # This does not show `resume` twice: it either replaces the `extra_lines` or leaves them as they are.
     first = first.with_resume_command(resume)
-    first = first._replace(commands=(*commands, resume))
+    first = first._replace(commands=(*commands, resume))  # `commands` is the list for scripts
     return (first, *others)
 
 
@@ -295,9 +296,9 @@ def _origin_warnings(file: Path, topology: Topology) -> Iterator[Problem]:
     senders = backup_senders(file.parent)
     for node in topology.nodes:
         if node.name in senders or node.address in senders:
-            message = f"the target {file} is the cluster that the backup came from"
             # If a node has a name, the manifest records only that name. A match by name is not certain,
             # because the user may have given the node a new address in the file.
+            message = f"the target {file} is the cluster that the backup came from"
             message += "." if node.address in senders else ", unless you changed its addresses."
             hint = "to restore into another cluster, name that cluster's topology file last"
             yield warning("target-is-origin", message, node.name, hint=hint)

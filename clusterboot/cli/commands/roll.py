@@ -150,7 +150,10 @@ def _restart_commands(command: Sequence[str], nodes: Sequence[str], topology: To
 
 
 def _fail(shell: Shell, error: ClusterbootError, restarter: _Restarter) -> Exit:
-    """Print why a run failed, what it had done so far, and how to resume it."""
+    """Print why a run failed, what it had done so far, and how to resume it.
+
+    If no restart has begun, or if `error` has no partial result, raise `error` for the usual report instead.
+    """
     from clusterboot.core.results import RollResult
 
     so_far = error.partial_result
@@ -170,7 +173,7 @@ class _Restarter:
     def __init__(self, shell: Shell, command: Sequence[str], since: float) -> None:
         self._shell = shell
         self._command = command
-        self.begun = False
+        self.begun = False  # whether the first restart has begun
         own_words = list(takewhile(lambda word: word != "--", sys.argv[1:]))
         arguments = without_option(own_words, "--since")
         arguments += ["--since", _format_time(since), "--", *command]
