@@ -10,10 +10,10 @@ from pathlib import Path
 from clusterboot.errors import ClusterbootError
 
 _MAX_FILES = 200  # how many files completion inspects
-_HEAD_BYTES = 64 * 1024
+_HEAD_BYTES = 64 * 1024  # how much of a file is searched for `_NODES_KEY`
 _NODES_KEY = re.compile(rb"^nodes:", re.MULTILINE)
 # Only names that match this pattern are offered, because a shell may execute code that is embedded in a
-# completion. That can happen when the shell reads the completion from typer, and again when it inserts it.
+# completion. That can happen when the shell reads the name from typer, and again when it inserts the name.
 _SAFE_NAME = re.compile(r"[\w./+=:@%-]+", re.ASCII)
 
 

@@ -24,13 +24,19 @@ DEFAULT_FILE = Path("topology.yaml")
 
 
 def set_hint_file(file: Path) -> None:
-    """Set the topology file to show in hints. Raises UsageError if `file` is an address."""
+    """Set the topology file to show in hints. Raises UsageError if `file` is an address.
+
+    The functions below call `words.set_hint_file` directly, because `runner` refuses an address for them.
+    """
     words.set_hint_file(file)
     refuse_address(file)
 
 
 def default_file(hint: str = "name a topology file; 'clusterboot init' writes one") -> Path:
-    """Return the default topology file. Raises UsageError with `hint` if it does not exist."""
+    """Return the default topology file. Raises UsageError if it does not exist.
+
+    The error has `hint`, except inside `clusterboot run`, where it points to that run's topology file.
+    """
     if DEFAULT_FILE.exists():
         return DEFAULT_FILE
     message = f"no topology file was given, and there is no {DEFAULT_FILE} in this directory."
@@ -85,7 +91,7 @@ def load_access(
     """
 
     def ask_password() -> str:
-        return _prompt_password("set password_env or password_file in the topology")
+        return _prompt_password(alternative="set password_env or password_file in the topology")
 
     words.set_hint_file(file)
     return runner.load_access(
@@ -112,7 +118,7 @@ def read_node_access(member: Topology, username: str | None, options: ConnectOpt
     options.limit_output(deadline)
     typed_password = None
     if options.ask_pass:
-        typed_password = _prompt_password("use --password-env")
+        typed_password = _prompt_password(alternative="use --password-env")
         deadline.restart()  # the time spent typing does not count
     [node] = member.nodes
     credentials = read_passwords(member, typed_password, deadline.remaining)

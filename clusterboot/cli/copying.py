@@ -25,7 +25,10 @@ from clusterboot.topology import Topology
 if TYPE_CHECKING:
     from clusterboot.render.reporter import RunReporter
 
-_HINTS = {Cause.OUT_OF_MEMORY: "raise the node's maxmemory", Cause.REFUSED: "correct this on the node"}
+_HINTS_AFTER_WRITES = {
+    Cause.OUT_OF_MEMORY: "raise the node's maxmemory",
+    Cause.REFUSED: "correct this on the node",
+}
 
 
 class OpenSides(NamedTuple):
@@ -96,8 +99,8 @@ def problem_after_writes(problem: Problem) -> Problem:
     """Adjust a problem's hint and exit status for a run that has already written to the target."""
     # Replace the usual hints, which end with "rerun the same command". A rerun would be refused, because the
     # target now has keys.
-    if problem.cause in _HINTS:
-        problem = problem.with_hint(_HINTS[problem.cause])
+    if problem.cause in _HINTS_AFTER_WRITES:
+        problem = problem.with_hint(_HINTS_AFTER_WRITES[problem.cause])
     # Do not exit with status 3 (refused), because that status promises that nothing was changed.
     if problem.exit is Exit.REFUSED:
         problem = problem._replace(exit=Exit.NODE)
@@ -106,7 +109,7 @@ def problem_after_writes(problem: Problem) -> Problem:
 
 def spawned_warnings(file: Path, topology: Topology) -> Iterator[Problem]:
     """Yield a warning if the cluster was started by `up --spawn`."""
-    with suppress(ClusterbootError):  # a restore does not depend on the state directory
+    with suppress(ClusterbootError):  # an unreadable state directory must not stop the copy
         spawned_cluster = read_cluster(cluster_key(file, topology.all_nodes))
         if spawned_cluster:
             message = "'up --spawn' started this cluster, so 'down' deletes its keys, even restored ones."

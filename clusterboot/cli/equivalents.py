@@ -21,6 +21,7 @@ COMMAND_HINTS = {
     "add-node": "list the node under 'nodes' in the topology file, and run 'clusterboot up --rebalance'",
     "del-node": "list the node under 'retire' in the topology file, and run 'clusterboot up --rebalance'",
 }
+# The commands that connect only through a topology file, and accept no HOST:PORT in its place.
 _CONNECT_BY_FILE = "up down roll call backup"
 _SET_AUTH = (
     "put the password in an environment variable, and name it in 'password_env' under 'auth' in the topology"

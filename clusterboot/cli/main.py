@@ -64,7 +64,7 @@ def _recover_command_and_options(given: list[str]) -> str | None:
     """
     words = list(takewhile(lambda word: word != "--", given))
     context: Any = get_command(app).make_context(info_name=None, args=[], resilient_parsing=True)
-    while words:
+    while words:  # `parse_args` removes words from this list in place
         # Call the base class's method, which returns the leftover words. The subclasses store them instead.
         left_over = ConvertingCommand.parse_args(context.command, context, words)
         command_is_known = context.parent is not None
@@ -149,6 +149,7 @@ def _misplaced_word_error(error: Any, option: str | None, command: str) -> Usage
     """Return an error if an option or an argument of `command` was typed before the command's name."""
     from clusterboot.cli.argument_order import is_topology
 
+    # typer has rejected `option` as unknown. If `command` does have that option, it came before the command.
     is_own_option = any(option in param.opts for param in COMMANDS[command].params)
     if is_own_option:
         return usage_error(f"{option} comes before the command.", f"put it after '{command}'")

@@ -88,7 +88,7 @@ def _expand_addresses(addresses: Sequence[str]) -> tuple[Node, ...] | None:
 
 def _has_valid_bus_port(node: Node) -> bool:
     if node.bus_port:
-        return True
+        return True  # `parse` has already checked an explicit bus port
     default_bus_port = node.port + BUS_OFFSET
     return default_bus_port <= MAX_PORT
 

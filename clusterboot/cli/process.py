@@ -34,7 +34,7 @@ _caught_signals: list[int] = []
 
 
 def without_option(arguments: Sequence[str], name: str) -> list[str]:
-    """Return the command-line arguments without the option `name` and its value."""
+    """Return the command-line arguments without the first use of the option `name` and its value."""
     for index, word in enumerate(arguments):
         option, _, _value = word.partition("=")
         if option == name:
@@ -244,9 +244,8 @@ def run_async(main: Coroutine[Any, Any, T]) -> T:
             raise
         raise interrupted_error(canceled_by[0]) from None
     except Interrupted as error:
-        if (
-            not canceled_by
-        ):  # the signal arrived before the loop had its handlers, so `_interrupt` raised this
+        if not canceled_by:
+            # The signal arrived before the loop had its handlers, so `_interrupt` raised this error.
             main.close()
             raise
         # `main` turned its cancellation into this error, which does not name the signal yet.

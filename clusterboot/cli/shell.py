@@ -51,14 +51,14 @@ class Shell:
     json: bool = False
     quiet: bool = False
     verbose: bool = False
-    log: Path | None = None
+    log: Path | None = None  # the path from --log
     debug: bool = False
     color: bool = True
     json_line: bool = False  # print each JSON document on a single line
     defaults: frozenset[str] = frozenset()
     # Called for every command sent to a node. It prints --verbose output and calls `log_file`.
     on_exchange: OnExchange | None = None
-    log_file: LogFile | None = None
+    log_file: LogFile | None = None  # the open log, once `run_command` has opened `log`
     # A command sets this at its first change, so that the JSON reports the change even if the command fails.
     changed: bool = False
 
@@ -229,6 +229,7 @@ class Shell:
 
 
 def _safe_stderr() -> TextIO | words.CiSafeStream:
+    """Return stderr, in a form whose output a CI runner never reads as a command."""
     return words.CiSafeStream(sys.stderr) if words.under_ci_runner() else sys.stderr
 
 

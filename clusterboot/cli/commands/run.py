@@ -147,6 +147,7 @@ def _cluster_shape(
 
 def _note_ignored_security(shell: Shell, cluster: ThrowawayCluster) -> None:
     """Tell the user if the topology file asks for TLS or a password, but the cluster runs without it."""
+    # `cluster.topology` has the file's settings. `cluster.tls` and `cluster.auth` come from --tls and --auth.
     ignored = []
     if cluster.topology.tls and not cluster.tls:
         ignored.append("tls")
@@ -179,7 +180,7 @@ def _report_start_failure(shell: Shell, work: Callable[[], int]) -> int:
 
 
 def _form(cluster: ThrowawayCluster, seconds: float, on_exchange: OnExchange | None) -> UpResult:
-    """Form the cluster.
+    """Wait until the servers answer, and form the cluster.
 
     After a timeout, the usual hint is to rerun `up`. That hint is replaced, because the servers will be gone.
     """

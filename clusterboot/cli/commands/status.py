@@ -30,9 +30,10 @@ if TYPE_CHECKING:
     from clusterboot.runner.status import StatusReader
     from clusterboot.wire.client import Fleet
 
-# The default for --interval, in seconds. Even with a longer interval, --watch checks this often whether the
-# program that reads stdout has closed the pipe.
+# The default for --interval, in seconds.
 WATCH_INTERVAL = 1.0
+# Even with a longer interval, --watch checks this often whether stdout's reader has closed the pipe.
+_PIPE_CHECK_SECONDS = 1.0
 _PORT_HINT = (
     "check the port; if the cluster uses TLS, run 'clusterboot init --from HOST:PORT --tls' to write a "
     f"topology file for '{STATUS}'"
@@ -100,9 +101,10 @@ def status(
         access = discovered
     else:
         access = load_access(file, options)
-    # Check for problems that only applications notice, except in the text output of --watch, which does not
-    # show those warnings.
-    reader = StatusReader(access, for_clients=shell.json or not watch, on_exchange=shell.on_exchange)
+    # `for_clients` adds checks for problems that only applications notice. Skip these checks for the text
+    # output of --watch, which does not show their warnings.
+    shows_client_warnings = shell.json or not watch
+    reader = StatusReader(access, for_clients=shows_client_warnings, on_exchange=shell.on_exchange)
     if watch:
         results = _look_forever(shell, reader, options)
         return _watch(shell, results, interval or WATCH_INTERVAL)
@@ -138,7 +140,7 @@ def _print_result(shell: Shell, result: StatusResult, *, strict: bool) -> Exit:
     """
     counted_warnings = []
     if strict:
-        # Ignore notes, and warnings that a check was not permitted. Neither shows a fault in the cluster.
+        # Two kinds of warnings show no fault in the cluster: notes, and reports of a check that was denied.
         for problem in result.warnings:
             if problem.kind is not Kind.NOT_PERMITTED and not words.is_note(problem):
                 counted_warnings.append(problem)
@@ -215,7 +217,7 @@ async def _stdout_closes_within(seconds: float) -> bool:
     import asyncio
 
     while seconds > 0:
-        pause = min(seconds, WATCH_INTERVAL)
+        pause = min(seconds, _PIPE_CHECK_SECONDS)
         await asyncio.sleep(pause)
         seconds -= pause
         if process.is_reader_gone():
@@ -258,6 +260,7 @@ def _discover(shell: Shell, source: str, options: ConnectOptions, login: Login) 
             answers = process.run_async(seed_access.with_fleet(look_from_seed, on_exchange=shell.on_exchange))
     except NodeFailed as error:  # only the look contacts the node, so `seed_access` is set
         problem = error.problems[0]
+        # If `migrate` has fenced a standalone server, the problem names the fence instead.
         is_standalone = problem.cause is Cause.CLUSTER_DISABLED or problem.kind is Kind.FENCED
         if not is_standalone:
             raise

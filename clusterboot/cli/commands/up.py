@@ -116,7 +116,7 @@ def up(
     options = ConnectOptions(timeout, ask_pass, wait)
     check = partial(_check_rebalance, user_command) if rebalance else None
     access = load_access(file, options, strategy, check)
-    stop = _stop_command(user_command, access) if user_command else None
+    stop = _new_stop_command(user_command, access) if user_command else None
     if rebalance:
         note_default_file(shell.note, file, access.topology)
     job = new_job(access, options.limits, rebalance=rebalance, dry_run=dry_run)
@@ -157,8 +157,9 @@ def _check_options(
         message = "--dry-run changes nothing, so it cannot be combined with --spawn, which starts servers."
         raise usage_error(message, "use only one of them; 'clusterboot plan' needs no servers")
     if rebalance and meet_only:
-        message = "--rebalance moves slots, so it cannot be combined with --meet-only, "
-        message += "which only joins nodes."
+        message = (
+            "--rebalance moves slots, so it cannot be combined with --meet-only, which only joins nodes."
+        )
         raise usage_error(message, "use only one of them")
     if lost_nodes and not rebalance:
         raise usage_error("--take-over needs --rebalance.", "add --rebalance, or omit --take-over")
@@ -193,7 +194,7 @@ def _check_stop_command(command: Sequence[str], topology: Topology) -> None:
     raise_problems(refusals)  # returns if there are none
 
 
-def _stop_command(command: Sequence[str], access: Access) -> StopCommand:
+def _new_stop_command(command: Sequence[str], access: Access) -> StopCommand:
     from clusterboot.core.up.request import StopCommand
     from clusterboot.resize.user_command import fill_placeholders, run_command
 
@@ -288,7 +289,7 @@ def _print_result(shell: Shell, result: UpResult, access: Access, status: Exit) 
     # Print only the routine warnings here. All other warnings were printed when they were found.
     shell.warn([problem for problem in result.warnings if words.is_routine(problem)])
     if result.dry_run:
-        shell.annotate(result.given_up)
+        shell.annotate(result.given_up)  # the warnings about redundancy that a real run would give up
     shell.add_job_summary(lambda size: render.github.job_summary(result, max_bytes=size))
     connect = _connect_hint(result, access.credentials)
     shell.show(
