@@ -115,7 +115,7 @@ async def _result_of_look(
     away_ids = away_node_ids(topology, look.views, look.away, fleet.ip)
     topology = members.topology  # from here on, the topology includes the retiring members
     views = with_marks(views, recorded)
-    # Every node that is away has an entry, which says whether the node is silent or not listening.
+    # Every node that is away has an entry: True if it is silent or not listening, False for any other cause.
     unresponsive_by_id: dict[str, bool] = {}
     for name, problem in look.away.items():
         node_id = away_ids[name]
@@ -124,6 +124,7 @@ async def _result_of_look(
     urgent = await find_urgent_problems(fleet, topology, views, away_ids, look.away, until=until)
     if any(not problem.transient for problem in urgent):
         # Return now, because keys may be lost within seconds and other problems would only distract.
+        # No goal is made, so this judges only the links. The verdict never claims a mesh or Ready.
         ids = views.id_by_name | away_ids
         judge = Judge(place_nodes(topology), ids, mesh_only=True, gone=topology.gone)
         verdict = judge.verdict(views)
@@ -241,10 +242,11 @@ def _soften_attach_refusals(refusals: Iterable[Problem], views: Views) -> Iterat
             yield refusal
             continue
         is_attached = replica.me.primary_id == primary.id
-        if refusal.kind is not Kind.CANNOT_SYNC or not is_attached:
+        if refusal.kind is Kind.CANNOT_SYNC and is_attached:
+            if replica.in_sync:
+                yield refusal._replace(exit=Exit.DONE)  # a warning
+        else:
             yield refusal
-        elif replica.in_sync:
-            yield refusal._replace(exit=Exit.DONE)  # a warning
 
 
 async def _stranded_key_refusals(fleet: Asker, goal: Goal) -> Iterable[Problem]:
@@ -286,7 +288,7 @@ async def _running_move_warnings(fleet: Asker, views: Views) -> Iterable[Problem
         jobs = await running_jobs(fleet, views)
         return running_job_warnings(jobs, views)
     except ClusterbootError as error:
-        return (problem._replace(exit=Exit.DONE) for problem in error.problems)
+        return (problem._replace(exit=Exit.DONE) for problem in error.problems)  # as warnings
 
 
 async def _unserved_key_warnings(fleet: Asker, views: Views) -> Iterable[Problem]:

@@ -19,26 +19,28 @@ from clusterboot.core.nodes.views import Views, group_pairs
 from clusterboot.core.safety import held_syncs
 from clusterboot.errors import Kind, Remedy, join_steps
 
+# A rule returns one remedy for a group of nodes that need the same advice.
 _Rule = Callable[[Sequence[AwayNode], Views], Remedy]
 
 
 def ordinary_remedies(nodes: Sequence[AwayNode], views: Views, *, has_retire: bool) -> dict[str, Remedy]:
     """Return a remedy for each node in `nodes` that may be stopped. Returns {} if keys could be in danger."""
     stopped = [node for node in nodes if node.maybe_stopped or node.standalone]
-    former_ids = [node.id for node in stopped if node.was_replaced(views)]
+    former_primary_ids = [node.id for node in stopped if node.was_replaced(views)]
     has_hold = bool(held_syncs.release_lines(views))
     # A hold shows that a recovery is under way, so the outage is not an ordinary one. The exception is an
     # ordinary failover, which proves that the recovery is over.
     if has_hold:
         all_stopped = len(stopped) == len(nodes)
-        recovery_is_over = former_ids and all_stopped and not any(held_syncs.reasons_to_hold(views))
+        had_failover = bool(former_primary_ids)
+        recovery_is_over = had_failover and all_stopped and not any(held_syncs.reasons_to_hold(views))
         if not recovery_is_over:
             return {}
-    if former_ids and last_copy_reason(former_ids, views):
+    if former_primary_ids and last_copy_reason(former_primary_ids, views):
         return {}
     rejoin = partial(_rejoin, has_retire=has_retire)
-    # A running member that has no view may mean that an address in the topology is mistyped. Do not suspect a
-    # typo if that member could be under `retire`, or could be one of `nodes`.
+    # A running member that has no view may mean that an address in the topology is mistyped. But it is
+    # accounted for if it could be under `retire`, or could be one of `nodes`.
     accounted_for = has_retire or any(node.lines for node in nodes)
     start_or_fix_address = partial(_start_or_fix_address, may_be_typo=not accounted_for)
 
@@ -49,10 +51,10 @@ def ordinary_remedies(nodes: Sequence[AwayNode], views: Views, *, has_retire: bo
         seen_by_peers = node.lines and all(line.healthy for line in node.lines)
         if seen_by_peers and not has_hold:
             return _check_access
-        replicates_former = node.lines and all(line.primary_id in former_ids for line in node.lines)
-        if node.id in former_ids or replicates_former or node.is_outdated(views):
+        primary_replaced = node.lines and all(line.primary_id in former_primary_ids for line in node.lines)
+        if node.id in former_primary_ids or primary_replaced or node.is_outdated(views):
             return _resume if node.paused and not has_hold else rejoin
-        if has_hold:
+        if has_hold:  # during a hold, `rejoin` is the only ordinary advice
             return None
         if not node.lines:
             return start_or_fix_address if _is_intact(views) else None
@@ -153,6 +155,7 @@ def _check_access(nodes: Sequence[AwayNode], views: Views) -> Remedy:
 
 
 def _resume(nodes: Sequence[AwayNode], views: Views) -> Remedy:
+    """Return the advice for paused nodes: resume them, and kill them only as a last resort."""
     kill = f"only if the process stays stuck, kill {join_words(_names(nodes))} with 'kill -9'"
     if any(node.unserved_slots(views) for node in nodes):
         kill += ". Data not yet on disk is lost"

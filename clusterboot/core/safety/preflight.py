@@ -107,6 +107,7 @@ def database_refusals(primary_of: Mapping[str, str], views: Views) -> Iterator[P
     has_planned_replica = any(name in primary_of for name in slotless)
     if not has_planned_replica:
         slotless = []
+    # A replica is a spare copy if it can start over empty. Otherwise it may have the last copy of its keys.
     spare_copies = [name for name in replicas if _primary_has_its_keys(views[name], views)]
     last_copies = [name for name in replicas if name not in spare_copies]
     set_databases = f"set 'cluster-databases {databases_needed(views.values())}' in the config file"
@@ -156,6 +157,7 @@ def node_warnings(
         yield from hold_warnings(views)
     yield from _mixed_major_versions(views)
     if views.mixed_versions:
+        # With `members`, this yields warnings about nodes that have already met, and no refusals.
         yield from bus_version_problems(views, members=True)
     yield from _info_refused(views)
     yield from _modules_differ(views)
@@ -323,7 +325,10 @@ def _duplicate_ids(views: Views) -> Iterator[Problem]:
 
 
 def _one_name_per_process(names: Sequence[str], views: Views) -> list[str]:
-    """Return the first name of each process. A node whose run_id is unknown counts as its own process."""
+    """Return the first name of each process, ordered by where each process's last name appears in `names`.
+
+    A node whose run_id is unknown counts as its own process.
+    """
     name_by_process: dict[str, str] = {}
     for name in reversed(names):  # backward, so that an earlier name replaces a later one
         process = views[name].run_id or name

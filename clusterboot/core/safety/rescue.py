@@ -35,8 +35,8 @@ from clusterboot.errors import Lasting, Problem, Remedy, join_steps
 from clusterboot.topology import Auth, Tls
 
 # This value of cluster-migration-barrier keeps replicas in their shards. A replica migrates only if its
-# primary would still have this many other replicas. The value is no higher, because a run could not save and
-# revert a higher barrier (see `nodes/borrowed`).
+# primary would still have this many other replicas. 7 is the highest barrier that a run can save and revert
+# (see `nodes/borrowed`).
 _NO_MIGRATION = 7
 
 
@@ -93,19 +93,19 @@ def merged_cluster_problems(
     for name, view in others.items():
         port = peer_port(view, tls=tls is not None)
         cli[name] = redis_cli_line(view.ip, port, auth, tls)
-    unheld = held_syncs.unheld_nodes(ours.values())
+    unheld_ours = held_syncs.unheld_nodes(ours.values())
     unheld_others = held_syncs.unheld_nodes(others.values())
-    needs_hold = bool(unheld or unheld_others)
+    needs_hold = bool(unheld_ours or unheld_others)
     migratable = _migratable_replicas(others)
     remedy: Remedy
     if needs_hold or migratable:
-        settings_note = held_syncs.old_settings_note([*unheld, *unheld_others])
+        settings_note = held_syncs.old_settings_note([*unheld_ours, *unheld_others])
         if migratable:
             barriers = join_words(sorted({view.config[BARRIER] for view in migratable}))
             settings_note += f". The commands also raise {BARRIER} to keep replicas in their shards; "
             settings_note += f"set it back to {barriers} later"
-        holds = {view.name: held_syncs.hold_commands(view) for view in unheld}
-        all_ours_need_hold = not away and len(unheld) == len(ours)
+        holds = {view.name: held_syncs.hold_commands(view) for view in unheld_ours}
+        all_ours_need_hold = not away and len(unheld_ours) == len(ours)
         lines = list(call_lines(holds, all_nodes=all_ours_need_hold))
         for view in unheld_others:
             lines += [f"{cli[view.name]} {command}" for command in held_syncs.hold_commands(view)]
@@ -139,6 +139,7 @@ def _migratable_replicas(others: Views) -> list[View]:
     """Return the replicas that could migrate to an orphaned primary before the operator promotes them.
 
     A Valkey node that is promoted in its new shard deletes its keys, because they belong to the old shard.
+    A node that is still a primary is included too, because the merge may yet make it a replica.
     """
     migratable = []
     for view in others.values():
@@ -156,7 +157,8 @@ def _separation_lines(
     for name, primary in old_primaries.items():
         yield f"{cli[name]} CLUSTER REPLICATE {primary}"
     for name, view in others.items():
-        # Promote even a node that is still a primary, because it may become a replica before the line is run.
+        # Promote each node that has keys, unless it replicates a node of its own cluster. That includes a
+        # node that is still a primary, because it may become a replica before the line is run.
         if view.key_count and view.me.primary_id not in others.name_by_id:
             yield f"{cli[name]} {TAKEOVER}"
     for name, view in others.items():
@@ -248,7 +250,7 @@ def _election_problems(
     if not successors or still_answers:
         return
     can_elect = has_majority(views, gone=len(gone))
-    stuck = []
+    stuck = []  # the gone primaries that have a successor, but will not fail over
     for primary in gone:
         if primary.successor is None:
             continue
@@ -271,16 +273,16 @@ def _election_problems(
         # off from these nodes may still be serving clients.
         to_replace = gone
         voters = [view for view in views.primaries if view.me.slots]
-        primaries = count_of(len(gone) + len(voters), "primary", "primaries")
-        reason = f"{len(gone)} of {primaries} cannot vote, so no replica is elected"
-    dead = [_name_of(primary, name_by_id) for primary in to_replace]
-    message = f"{with_verb(dead, 'is')} not responding. {reason}."
+        all_primaries = count_of(len(gone) + len(voters), "primary", "primaries")
+        reason = f"{len(gone)} of {all_primaries} cannot vote, so no replica is elected"
+    names = [_name_of(primary, name_by_id) for primary in to_replace]
+    message = f"{with_verb(names, 'is')} not responding. {reason}."
     remedy = _promote_or_start_remedy(to_replace, views, name_by_id)
-    if all(name in paused_names for name in dead):  # a paused process still has all its keys
-        resume = resume_step(dead)
+    if all(name in paused_names for name in names):  # a paused process still has all its keys
+        resume = resume_step(names)
         later_steps = remedy.get("server_steps") or ""
         remedy["server_steps"] = join_steps(resume, later_steps)
-    yield urgent_problem("no-election", message, node=dead[0], peer=first_successor.name, **remedy)
+    yield urgent_problem("no-election", message, node=names[0], peer=first_successor.name, **remedy)
 
 
 def _election_obstacle(successor: View, views: Views) -> str:
@@ -307,25 +309,28 @@ def _promote_or_start_remedy(
     - A replica that has restarted may have older data than the primary.
     """
     ids = {primary.id for primary in gone}
-    dead = [_name_of(primary, name_by_id) for primary in gone]
+    names = [_name_of(primary, name_by_id) for primary in gone]
     replicas = [view for view in views.values() if view.me.primary_id in ids]
     # A replica has no link-down time if it has not heard from its primary since it restarted.
     replicas_are_newer = all(
         link_down_seconds(view) is not None and view.info.get("aof_enabled") != "1" for view in replicas
     )
     successors = [primary.successor for primary in gone if primary.successor]
-    nodes = join_words(dead)
-    pronoun = it_or_them(dead)
-    network = held_syncs.repair_network_steps(dead, views)
-    stop = f"make sure that {nodes} {inflect('is', dead)} stopped, and that nothing restarts {pronoun}"
+    nodes = join_words(names)
+    pronoun = it_or_them(names)
+    network = held_syncs.repair_network_steps(names, views)
+    stop = f"make sure that {nodes} {inflect('is', names)} stopped, and that nothing restarts {pronoun}"
     # A primary that is listed without an address cannot be started, because another server has its address.
     startable = [_name_of(primary, name_by_id) for primary in gone if primary.line.ip]
     all_have_successors = len(successors) == len(gone)
     if replicas_are_newer and all_have_successors:
+        # Nothing has to be started. The primaries only have to stay stopped.
         steps = join_steps(network, f"{stop}. A primary with an older RDB file would overwrite its replicas")
     elif unheld := held_syncs.unheld_nodes(views.values()):
+        # A primary may have the newer data, but it must not start until all full syncs are on hold.
         return held_syncs.hold_remedy(unheld, HOLD_BEFORE_START_HINT)
     elif startable:
+        # Try the primaries first. The operator goes as far as `stop` and the promotion only if that fails.
         start = held_syncs.start_held_step(startable, views.values())
         steps = join_steps(network, start, READ_LOG_STEP, STOP_IF_RUNNING_STEP, stop)
     else:
@@ -352,17 +357,17 @@ def _failover_pending_problem(gone: Sequence[str], successors: Sequence[View]) -
     )
 
 
-def _name_of(gone: LostPrimary, name_by_id: Mapping[str, str]) -> str:
+def _name_of(primary: LostPrimary, name_by_id: Mapping[str, str]) -> str:
     """Return a lost primary's name, or else its address. If no node knows the address, return its ID."""
-    if name := name_by_id.get(gone.id):
+    if name := name_by_id.get(primary.id):
         return name
-    if gone.line.ip:
-        return gone.line.address
-    if gone.successor:
-        source = gone.successor.sync_source
+    if primary.line.ip:
+        return primary.line.address
+    if primary.successor:
+        source = primary.successor.sync_source
         if source.host and source.port:
             return str(source)
-    return f"node {gone.id[:8]}…"
+    return f"node {primary.id[:8]}…"
 
 
 def give_up_keys_remedy(node_id: str, views: Views, hint: str = "give up the keys in its slots:") -> Remedy:
@@ -371,12 +376,12 @@ def give_up_keys_remedy(node_id: str, views: Views, hint: str = "give up the key
     # replica takes over the slots instead.
     replicas = [view.name for view in views.values() if view.me.primary_id == node_id]
     if replicas:
-        lines = [call_line([replicas[0]], TAKEOVER)]
+        commands = [call_line([replicas[0]], TAKEOVER)]
     else:
         shard_ids = {peer.id for peer in views.lines if node_id in (peer.id, peer.primary_id)}
         lost_ids = sorted(shard_ids - views.name_by_id.keys())
-        lines = []
+        commands = []
         for lost_id in lost_ids:
-            lines_by_member = views.lines_about(lost_id)  # the command goes to these members
-            lines.append(call_line(lines_by_member, f"CLUSTER FORGET {lost_id}"))
-    return {"hint": hint, "commands": (*lines, REBALANCE)}
+            reporters = views.lines_about(lost_id)  # keyed by the names of the members that list this ID
+            commands.append(call_line(reporters, f"CLUSTER FORGET {lost_id}"))
+    return {"hint": hint, "commands": (*commands, REBALANCE)}

@@ -174,26 +174,26 @@ def outranked_owner_refusals(views: Views) -> Iterator[Problem]:
     if len(groups) < 2 or any(_overlapping_pairs(groups)):
         return
     served_by_id = {view.id: view.me.slots for view in views.values()}
-    outdated = []  # (line, slots): the line lists its node as the owner of slots that the node does not serve
+    outdated = []  # (line about a former owner, the slots in that line that the former owner does not serve)
     for line in views.lines:
         if former_slots := line.slots - served_by_id.get(line.id, NO_SLOTS):
             outdated.append((line, former_slots))
     for name, view in views.items():
-        for line, former_slots in outdated:
+        for former_owner, former_slots in outdated:
             contested = former_slots & view.me.slots
             has_epoch = view.me.epoch > 0
-            outranked = has_epoch and line.epoch >= view.me.epoch
+            outranked = has_epoch and former_owner.epoch >= view.me.epoch
             # If the node does not list the former owner, it would first hear of that owner when it joins.
-            if contested and outranked and view.line_for(line.id) is None:
-                reporters = list(views.lines_about(line.id))
+            if contested and outranked and view.line_for(former_owner.id) is None:
+                reporters = list(views.lines_about(former_owner.id))
                 yield refusal(
                     "slots-held",
-                    f"{with_verb(reporters, 'lists')} node {line.id} as the owner of {contested.phrase}, "
-                    f"which {name} owns. {name} would lose these slots and their keys.",
+                    f"{with_verb(reporters, 'lists')} node {former_owner.id} as the owner of "
+                    f"{contested.phrase}, which {name} owns. {name} would lose these slots and their keys.",
                     node=reporters[0],
                     peer=name,
                     hint="make the cluster forget that node:",
-                    commands=(call_line(reporters, f"CLUSTER FORGET {line.id}"), REBALANCE),
+                    commands=(call_line(reporters, f"CLUSTER FORGET {former_owner.id}"), REBALANCE),
                 )
 
 
@@ -307,15 +307,15 @@ def _rival_owners(first: _Group, second: _Group, views: Views) -> tuple[str, str
 
 def _rival_keys_refusal(pairs: list[tuple[_Group, _Group]], views: Views, merge: Remedy | None) -> Problem:
     """Return the refusal that describes the first of the `pairs`; its smaller group decides the remedy."""
-    smaller = []
+    smaller_groups = []
     for earlier, later in pairs:
-        smaller.append(earlier if len(earlier.names) < len(later.names) else later)
-    representatives = [views[group.names[0]] for group in smaller]
-    knows_others = len(representatives[0].peers) > 1
-    if knows_others:
-        remedy = merge or _remove_remedy(smaller[0].names)
+        smaller_groups.append(earlier if len(earlier.names) < len(later.names) else later)
+    representatives = [views[group.names[0]] for group in smaller_groups]
+    first_is_cluster = len(representatives[0].peers) > 1
+    if first_is_cluster:
+        remedy = merge or _remove_remedy(smaller_groups[0].names)
     else:
-        # Remove duplicates by name, because a node can be in several pairs.
+        # Cover the lone servers of all pairs. They are keyed by name, because a node can be in several pairs.
         lone = {view.name: view for view in representatives if len(view.peers) == 1}
         remedy = _lone_servers_remedy(list(lone.values()))
     earlier, later = pairs[0]
@@ -412,14 +412,14 @@ def _outside_owner_refusal(parts: Sequence[_Group], views: Views) -> Problem | N
     This happens when a node is started from the backup of a node that has since come back.
     """
     lines = [peer for part in parts for peer in views[part.names[0]].peers]
-    peers = {peer.id: peer for peer in lines if peer.connected}  # one line per node
-    for peer in peers.values():
-        if peer.id in views.name_by_id:
+    line_by_id = {line.id: line for line in lines if line.connected}
+    for line in line_by_id.values():
+        if line.id in views.name_by_id:
             continue
         for part in parts:
-            if shared := peer.slots & part.slots:
+            if shared := line.slots & part.slots:
                 remedy = _remove_remedy(part.names)
-                return _overlap_refusal(owner=peer.address, peer=part.owners[0], shared=shared, remedy=remedy)
+                return _overlap_refusal(owner=line.address, peer=part.owners[0], shared=shared, remedy=remedy)
     return None
 
 

@@ -63,14 +63,14 @@ def nodes_from_backups(views: Views) -> dict[str, NodeFromBackup]:
         lines = by_node.values()
         if node_id in ids_with_replicas or any(line.connected for line in lines):
             continue
-        slots = union(line.slots for line in lines) - served
+        lost_slots = union(line.slots for line in lines) - served
         lost_epoch = max(line.epoch for line in lines)
         for view in alone:
-            owns_other_slots = bool(view.me.slots - slots)
+            owns_only_lost_slots = not (view.me.slots - lost_slots)
             # A lone node with epoch 0 is given a higher epoch before it joins.
             can_take_slots = view.me.epoch == 0 or view.me.epoch > lost_epoch
-            if can_take_slots and not owns_other_slots:
-                restored.setdefault(node_id, NodeFromBackup(view.name, slots))
+            if can_take_slots and owns_only_lost_slots:
+                restored.setdefault(node_id, NodeFromBackup(view.name, lost_slots))
     return restored
 
 
@@ -198,8 +198,9 @@ def unlisted_refusals(views: Views, away: Iterable[str], *, has_retire: bool) ->
     away_ids = set(away)
     nodes = _find_unlisted(views, away_ids)
     restored = nodes_from_backups(views)
-    # An unlisted node may have come back without its data, and therefore with a new ID.
     fresh = [name for name, view in views.items() if _is_fresh(view)]
+    # If there is one fresh node and one unlisted node, they may be the same server: it came back without its
+    # data, and therefore with a new ID.
     newcomer = fresh[0] if len(fresh) == 1 and len(nodes) == 1 else None
     # The newcomer is suspected of being the unlisted node only if no link to that node remains.
     suspect = None if any(node.connected for node in nodes) else newcomer
@@ -249,6 +250,8 @@ def unlisted_refusals(views: Views, away: Iterable[str], *, has_retire: bool) ->
         leavers = [node.id if node.id in gone else node.peer.address for node in nodes]
         retire_all = retire_remedy(leavers, append=has_retire)
     for reporters, members in alive_by_reporters.items():
+        # The reporters probably belong to another cluster if all other nodes are fresh and outnumber them,
+        # and the reporters know at least as many unlisted members as there are reporters.
         rest_is_fresh = len(reporters) + len(fresh) == len(views)
         is_small_part = len(reporters) < len(fresh) and len(reporters) <= len(members)
         if rest_is_fresh and is_small_part:
@@ -303,10 +306,10 @@ def _has_backup_refusal(lost: _Unlisted, restored: View, retire: Remedy) -> Prob
     again before starting it. That step is left out if another node has the lost node's address, because the
     restart cannot happen then.
     """
-    names = tuple(lost.lines)
+    reporters = tuple(lost.lines)
     evidence = f"{restored.name} has {count_of(restored.key_count, 'key')} in its slots"
     message = f"{_lost_contact_text(lost)}. {evidence}, as if restored from a backup."
-    problem = refusal("data-lost", message, node=names[0], peer=restored.name, **retire)
+    problem = refusal("data-lost", message, node=reporters[0], peer=restored.name, **retire)
     if lost.peer.ip and not lost.successor:
         problem = problem._replace(server_steps=_relist_step(lost))
     return problem.with_remarks(f"{restored.name} then takes its place and keeps all its keys")
@@ -318,7 +321,7 @@ def _dead_node_refusal(dead: _Unlisted, views: Views, suspect: str | None, retir
     `retire` is the remedy that retires the dead node. `suspect` is the node that may once have had the dead
     node's ID. If the dead node's slots are unserved, the advice mentions that a backup may have their keys.
     """
-    names = tuple(dead.lines)
+    reporters = tuple(dead.lines)
     successor = dead.successor
     address = dead.peer.address if dead.peer.ip else None
     # If the dead node was the target of an unfinished move, it may have had some of the slot's keys, so the
@@ -340,7 +343,7 @@ def _dead_node_refusal(dead: _Unlisted, views: Views, suspect: str | None, retir
         lead = f"{suspect} is empty and knows no other node, and "
         detail = ". That may be its former ID"
     message = (
-        f"{lead}{join_few(names)} still {inflect('lists', names)} a node that is gone: "
+        f"{lead}{join_few(reporters)} still {inflect('lists', reporters)} a node that is gone: "
         f"{address or 'address unknown'} (ID {dead.id}){detail}."
     )
     step = FROM_BACKUP_STEP if half_moved or lost_slots else None
@@ -354,7 +357,7 @@ def _dead_node_refusal(dead: _Unlisted, views: Views, suspect: str | None, retir
     if suspect:  # the run that retires the dead node also joins the suspect
         hides |= {"not-met", "slots-missing"}
     peer = successor or suspect or address
-    problem = refusal("ghost", message, node=names[0], peer=peer, hides=frozenset(hides), **remedy)
+    problem = refusal("ghost", message, node=reporters[0], peer=peer, hides=frozenset(hides), **remedy)
     return problem._replace(server_steps=step)
 
 
@@ -363,25 +366,25 @@ def _same_address_refusal(node: _Unlisted, successor: str) -> Problem:
 
     Either the other nodes' links are outdated, or a different node has that address in their network.
     """
-    names = tuple(node.lines)
+    reporters = tuple(node.lines)
     message = (
-        f"{with_verb(names, 'lists')} {node.label}, but {successor} has that address with a different ID. "
-        f"Either {successor} has just lost its data, or another cluster uses this address in its own network "
-        "and the clusters would be merged."
+        f"{with_verb(reporters, 'lists')} {node.label}, but {successor} has that address with a different "
+        f"ID. Either {successor} has just lost its data, or another cluster uses this address in its own "
+        "network and the clusters would be merged."
     )
     hint = "retry in a few seconds. If the problem persists, give each cluster its own addresses"
-    return _unlisted_refusal("stranger", message, node=names[0], peer=successor, hint=hint)
+    return _unlisted_refusal("stranger", message, node=reporters[0], peer=successor, hint=hint)
 
 
 def _lost_node_refusal(lost: _Unlisted, suspect: str | None, retire: Remedy) -> Problem:
     """Return the problem that an unlisted member is lost; `suspect` may be the same node with a new ID."""
-    names = tuple(lost.lines)
+    reporters = tuple(lost.lines)
     detail = f". That may have been {suspect}, which is empty and knows no other node" if suspect else ""
     message = f"{_lost_contact_text(lost)}{detail}."
     remedy: Remedy = {**retire, "server_steps": _relist_step(lost)}
     if suspect:
-        return refusal("data-lost", message, node=names[0], peer=suspect, **remedy)
-    return _unlisted_refusal("stranger", message, node=names[0], peer=lost.peer.address, **remedy)
+        return refusal("data-lost", message, node=reporters[0], peer=suspect, **remedy)
+    return _unlisted_refusal("stranger", message, node=reporters[0], peer=lost.peer.address, **remedy)
 
 
 def _other_cluster_refusal(names: Sequence[str], members: Sequence[Peer]) -> Problem:
@@ -410,7 +413,7 @@ def _live_nodes_refusal(
     `retire` is the remedy that retires them, or None if there may be several clusters.
     """
     listed = join_few([f"{peer.address} (ID {peer.id})" for peer in members])
-    wait_advice = ""
+    wait_advice = ""  # a prefix of `add_advice`, which completes its last sentence
     if newcomer:  # the other nodes need a few seconds to notice that the old node is gone
         wait_advice = (
             f"if {newcomer} has just lost its data, rerun the same command in 30 seconds. Otherwise, "

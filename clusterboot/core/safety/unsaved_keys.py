@@ -15,6 +15,7 @@ from clusterboot.topology import Tls
 
 def failed_save_problem(disk: Persistence) -> Problem:
     """Return the problem for a node whose BGSAVE has just failed."""
+    # `effect` completes the sentence "NAME could not save its keys, …".
     if disk.config.get(STOP_WRITES) == "no":
         effect = "so a crash would lose some"
     elif not disk.view.me.is_replica:
