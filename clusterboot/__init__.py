@@ -22,7 +22,8 @@ __all__ = [
     "up",
 ]
 
-TYPE_CHECKING = False  # importing `typing` would slow down the guardian
+# Type checkers treat this name as true. Importing it from `typing` would slow down the guardian.
+TYPE_CHECKING = False
 if TYPE_CHECKING:
     from clusterboot.api.cluster import RedisCluster
     from clusterboot.api.functions import status, throwaway_cluster, up

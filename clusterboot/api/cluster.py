@@ -96,7 +96,7 @@ class RedisCluster:
         return self._apply("primary-of", key)
 
     def failover(self, key: Key) -> str:
-        """Make a replica take over a key's shard, and return it. The old primary may be up or down."""
+        """Make a replica take over a key's shard, and return that node. The old primary may be up or down."""
         return self._apply("failover", key)
 
     def move_slot(self, key: Key, to: str | None = None) -> str:
@@ -119,7 +119,7 @@ class RedisCluster:
             with suppress(ClusterbootError):  # the block's own error matters more
                 self._apply("move", key, target)
             raise
-        with suppress(Refused):  # a node is down, so the move is left to `heal`
+        with suppress(Refused):  # raised if a node is down, which leaves the move to `heal`
             self._apply("move", key, target)
 
     def kill(self, node: str) -> None:

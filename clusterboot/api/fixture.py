@@ -80,7 +80,7 @@ def ready_cluster(options: FixtureOptions) -> Iterator[tuple[RedisCluster, Fixtu
         settings=settings,
         tls=options.tls,
         auth=options.auth,
-        option="--redis-cluster-server PATH",
+        option="--redis-cluster-server PATH",  # only for hints
     ) as cluster:
         yield cluster, None
 

@@ -124,7 +124,7 @@ def throwaway_cluster(
         tls=tls,
         auth=auth,
         port=port,
-        option="server=PATH",
+        option="server=PATH",  # only for hints
     )
 
 
@@ -165,7 +165,7 @@ def start_cluster(
 
     with ExitStack() as stack:
         with hints_for(None):
-            planned_topology = new_topology(primaries, replicas)
+            planned_topology = new_topology(primaries, replicas)  # its ports are only placeholders
             checked_settings = server_settings(defaults=(), overrides=settings)
             binary = find_server(server, option=option)
             working_directory = Path()
@@ -186,11 +186,12 @@ def start_cluster(
             from clusterboot.api.blocking import run_blocking
 
             try:
-                topology = run_blocking(servers.form(timeout)).topology
+                up_result = run_blocking(servers.form(timeout))
             except OutOfTime as error:
                 headline, *reasons = error.problems
                 headline = headline.with_hint("check the settings, or use fewer nodes")
                 raise OutOfTime(headline, *reasons) from None
+        topology = up_result.topology  # with the real ports
         credential = (None, servers.password)  # no username
         credentials = dict.fromkeys(topology.names, credential)
         cluster = RedisCluster(

@@ -123,6 +123,7 @@ def hints_for(file: Path | None) -> Iterator[None]:
     """Make the hints in the block name `file` as the topology file, and convert the block's errors.
 
     If the block raises a ClusterbootError, it is replaced with a copy that holds public `Problem` objects.
+    Pass None to get this conversion where there is no topology file.
     """
     with words.hint_file(file):
         try:
@@ -140,5 +141,6 @@ def hints_for(file: Path | None) -> Iterator[None]:
 
 
 def _public_problem(problem: errors.Problem) -> Any:
+    """Return the public `Problem`, typed as Any so that it can stand in for an `errors.Problem`."""
     document = {**render.json.problem(problem), "exit": problem.exit}
     return from_document(Problem, document)

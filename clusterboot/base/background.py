@@ -49,9 +49,9 @@ def python_command(function: str, *arguments: object) -> tuple[list[str], dict[s
 def call_with_timeout(seconds: float | None, work: Callable[[], T]) -> T:
     """Return the result of `work`, or raise TimeoutError after `seconds` (None means no limit).
 
-    `work` runs in a thread, and the thread is abandoned on timeout. `work` may be reading from a pipe that
-    has no writer, or from a hung file system, and no signal interrupts such a read. The thread is a daemon
-    thread, so it does not keep the process from exiting.
+    `work` runs in a thread that is abandoned on timeout, because no signal interrupts a read from a pipe that
+    has no writer, or from a hung file system. The thread is a daemon thread, so it does not keep the process
+    from exiting.
     """
     if seconds is None:
         return work()

@@ -28,6 +28,7 @@ class Cause(Flag):
     UNKNOWN_COMMAND = auto()
     OUT_OF_MEMORY = auto()
     CLUSTER_DOWN = auto()
+    # The node rejected a command for any other reason. A refused connection is NOT_LISTENING.
     REFUSED = auto()
 
     UNREACHABLE = NOT_LISTENING | HUNG_UP | UNRESOLVED | TIMED_OUT | NO_ROUTE
@@ -36,6 +37,7 @@ class Cause(Flag):
     # These causes may clear on their own, so waiting is worthwhile. But a permanent mistake, such as a wrong
     # port, can look the same.
     MAY_CLEAR = MAYBE_DEAD | NO_TLS | TOO_MANY_CLIENTS | BUSY | LOADING
+    # The command is not available to this user, or not on this server.
     FORBIDDEN = NO_PERMISSION | UNKNOWN_COMMAND
 
 

@@ -45,9 +45,9 @@ class Deadline:
         """Restart the clock after a step of unpredictable length, such as typing a password."""
         now = time.monotonic()
         self._start = now
-        self._countdown_start = now
+        self._countdown_start = now  # unlike `_start`, this can move forward, as it does with progress
         self._last_progress = now
-        self._last_report = now
+        self._last_report = now  # the last call to `note_progress`, whether or not it showed progress
 
     @property
     def end(self) -> float:
@@ -74,10 +74,11 @@ class Deadline:
         return max(_MIN_SECONDS_LEFT, self.end - time.monotonic())
 
     def note_progress(self, *counters: float, key: object = None) -> bool:
-        """Record progress counters, and return whether any of the `counters` is higher than ever before.
+        """Record progress counters, and return whether this call counts as progress.
 
-        A repeated step or a sync that starts over therefore does not count as progress. Each value of `key`
-        has its own set of counters. A call without `counters` always counts as progress.
+        It counts if any of the `counters` is higher than ever before, so a repeated step or a sync that
+        starts over does not. Each value of `key` has its own set of counters. A call without `counters`, or
+        after a long pause, always counts.
         """
         now = time.monotonic()
         if counters:
@@ -93,7 +94,7 @@ class Deadline:
         return advanced
 
     def _record_highest(self, counters: tuple[float, ...], key: object) -> bool:
-        """Keep the highest value of every counter, and return whether that changed what `key` had."""
+        """Keep the highest value of every counter of `key`, and return whether any has a new high."""
         old_highest = self._highest_counters_by_key.get(key)
         if old_highest is None:
             self._highest_counters_by_key[key] = counters

@@ -20,7 +20,11 @@ _FILE_NAME = re.compile(r"\w[\w.-]*")
 
 
 class Shard(NamedTuple):
-    """A shard's entry in the manifest. `node` sent the RDB `file`, and `keys` is an approximate key count."""
+    """A shard's entry in the manifest.
+
+    `node` sent the RDB `file`. `rdb` is the file's format version, and `bytes` is its size. `keys` is an
+    approximate key count.
+    """
 
     file: str
     slots: Slots

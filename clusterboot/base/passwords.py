@@ -57,7 +57,7 @@ def mask_password(argument: str) -> str:
     login, address = argument.rsplit("@", maxsplit=1)
     if PASSWORD_AFTER_KEYWORD.search(login):  # the @ may be part of the password
         return "*****"
-    return f"*****@{_mask_after_keyword(address)}"
+    return f"*****@{_mask_after_keyword(address)}"  # the whole login is masked, including any username
 
 
 def _mask_after_keyword(text: str) -> str:

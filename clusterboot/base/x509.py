@@ -34,6 +34,7 @@ def parse_certificate(der: bytes) -> Certificate:
     """Return the facts of a certificate in DER form. Raises ValueError if it is malformed."""
     [certificate] = _values(der)
     body, *_signature = _values(certificate)
+    # Drop the optional version, so that the next fields have fixed positions.
     fields = [(tag, content) for tag, content in _elements(body) if tag != _VERSION_TAG]
     _serial, _algorithm, issuer_field, validity_field, *later_fields = fields
     _, issuer_name = issuer_field
@@ -95,7 +96,8 @@ def _unwrap(der: bytes) -> bytes:
 
 
 def _values(der: bytes) -> list[bytes]:
-    return [value for _, value in _elements(der)]
+    """Return the contents of consecutive DER elements, without their tags."""
+    return [content for _, content in _elements(der)]
 
 
 def _elements(der: bytes) -> Iterator[tuple[int, bytes]]:

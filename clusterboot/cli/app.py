@@ -192,8 +192,10 @@ class Group(TyperGroup, ConvertingCommand):
             name = topics[0] if is_about_command else "--help"
             rest = ["--help"]
         # Mask any password in the name, because the error for an unknown command repeats the name.
-        ctx.invoked_subcommand = "--version" if name == "version" else mask_password(name)
-        return super().resolve_command(ctx, [ctx.invoked_subcommand, *rest])
+        first_word = "--version" if name == "version" else mask_password(name)
+        ctx.invoked_subcommand = first_word  # `cli/main` reads this if the command is unknown
+        # If the first word is an option, such as --help, typer parses it as an option of the group.
+        return super().resolve_command(ctx, [first_word, *rest])
 
 
 app = typer.Typer(
@@ -290,7 +292,7 @@ class Command(ConvertingCommand):
         pieces = [piece.replace("{", "").replace("}", "") for piece in super().collect_usage_pieces(ctx)]
         if self.name == "up":
             pieces.append("[-- STOP_COMMAND [ARGS]...]")
-        elif self.name == "migrate":
+        elif self.name == "migrate":  # in TAKES_USER_COMMAND too, but its user's command is optional
             pieces.append("[-- COMMAND [ARGS]...]")
         elif self.name in TAKES_USER_COMMAND:
             pieces.append("-- COMMAND [ARGS]...")
