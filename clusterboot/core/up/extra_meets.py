@@ -24,7 +24,7 @@ from clusterboot.core.nodes.views import Peer, View, Views
 from clusterboot.core.plan.steps import Meet
 from clusterboot.topology import Node, Topology
 
-Pair = tuple[str, str]
+Pair = tuple[str, str]  # the names of two nodes; for a MEET, the sender and then the receiver
 
 # Max extra MEETs per node and round. A MEET drops its pair's link, so this also limits how many links are
 # down at the same time.
@@ -161,7 +161,8 @@ def new_address_meets(nodes: Mapping[str, Node], views: Views) -> tuple[Meet, ..
 def one_sided_meets(topology: Topology, views: Views, unlisted: Iterable[Pair]) -> tuple[Meet, ...]:
     """Return one MEET to each node that lacks peers. One of the missing peers sends it; gossip does the rest.
 
-    In each pair in `unlisted`, the second node sees the first, but the first does not list the second.
+    In each pair in `unlisted`, the second node sees the first, but the first does not list the second. So
+    these pairs are (receiver, sender), the reverse of the usual order.
     """
     nodes = {node.name: node for node in topology.nodes}
     first_sender_to: dict[str, str] = {}

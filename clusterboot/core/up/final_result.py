@@ -42,7 +42,7 @@ _LOOK_SECONDS = 0.5
 _MIN_INVESTIGATION_SECONDS = 0.2
 _MAX_INVESTIGATION_SECONDS = 1.0
 # Max seconds that `set_marks` waits for its first look at the nodes.
-_RECORDED_SECONDS = 5.0
+_MARKS_LOOK_SECONDS = 5.0
 # Max seconds for refreshing the key counts and memory use in a result.
 _USAGE_SECONDS = 5.0
 
@@ -82,7 +82,10 @@ def preview(run: Run, goal: Goal) -> UpResult:
 
 
 def _planned_boost(run: Run, goal: Goal) -> BoostReport | None:
-    """Return whether `up` would lower the timers, or why not. Returns None if there is no need to."""
+    """Return whether `up` would lower the timers, or why not.
+
+    Returns None if nothing forbids lowering them, but the plan has no steps.
+    """
     reason = boost_skip_reason(run, goal)
     if reason:
         return BoostReport(used=False, settings={}, reason=reason)
@@ -100,6 +103,7 @@ async def final_result(run: Run, goal: Goal) -> UpResult:
     if run.rebalance.moved.slots:
         clones = await find_clones(run.fleet, run.topology, goal.views)
         if clones:
+            # The exit status of a refusal would promise that nothing was changed.
             raise error_from(problem._replace(exit=Exit.NODE) for problem in clones)
     result = result_so_far(run, run.initial_plan)
     full = [view.name for view in goal.views.values() if is_full(view)]
@@ -140,7 +144,8 @@ async def _with_current_usage(fleet: Asker, row: NodeRow, view: View | None, unt
 async def final_error(run: Run, error: BaseException) -> BaseException:
     """Return the run's final error. If the run timed out, the error includes all reasons.
 
-    This runs while the settings are being reverted.
+    This also adds the last warnings to `run`, and updates its goal's views if slots have moved. It runs while
+    the settings are being reverted.
     """
     if run.dry_run:
         run.warn(borrowed_setting_warnings(run.views))
@@ -228,6 +233,7 @@ async def _refresh_verdict(run: Run) -> None:
         return
     look = await look_at(run.fleet, run.names, until=now() + _LOOK_SECONDS)
     views = run.views.with_views(look.views)
+    # A node that misses this short look is judged by its earlier view. It counts as away only if it has none.
     away = {name: problem for name, problem in look.away.items() if name not in views}
     verdict = run.goal.judge.verdict(views, away)
     run.record_look(views, away, verdict)
@@ -240,7 +246,7 @@ async def set_marks(fleet: Asker, recorded: Mapping[str, Settings]) -> list[str]
     the same values on the node itself (`nodes/borrowed`), so that any run can revert the timers. Returns the
     nodes whose records are no longer needed.
     """
-    look = await look_at(fleet, recorded, until=now() + _RECORDED_SECONDS)
+    look = await look_at(fleet, recorded, until=now() + _MARKS_LOOK_SECONDS)
     configurator = Configurator(fleet)
     settled = []
 

@@ -77,6 +77,7 @@ async def _examine_all(run: Run) -> Goal:
     run.record_look(with_marks(views, recorded), away={})
     if run.views.fresh:
         return goal_for(run, run.views)
+    # Only the search for urgent problems uses `compared`. All nodes answer, so `ids` and `away` are empty.
     compared = await with_replica_diffs(fleet, run.views, until)
     urgent = await find_urgent_problems(fleet, run.topology, compared, ids={}, away={}, until=until)
     raise_problems(problem for problem in urgent if not problem.transient)
@@ -136,7 +137,8 @@ async def _rejoin(run: Run, views: Views) -> None:
     ids = away_node_ids(listed, views, missing, run.fleet.ip)
     if not know_only_members(views, ids):
         return
-    if preflight.node_refusals(present, views, views.outside_lines):
+    away_ids = views.outside_lines  # after the check above, every ID without a view counts as a missing node
+    if preflight.node_refusals(present, views, away_ids):
         return
     # This early check only avoids the queries below. The MEETs to send need the resolved addresses.
     if not new_address_meets(nodes, views):
@@ -162,7 +164,7 @@ async def _rejoin(run: Run, views: Views) -> None:
 
 async def _resolve_hosts(run: Run, topology: Topology, views: Views) -> Topology:
     """Return the topology with an IP address for each node that is announced by hostname."""
-    hosts = {}
+    hosts = {}  # for each node, its announced host and the IP address from its view
     for node in topology.nodes:
         view = views[node.name]
         announced_host, _, _ = meet_address(node, view)

@@ -82,6 +82,7 @@ async def follow_plan(
             acted = acted or hook_acted
         # Each number must grow with progress, so the count of pending steps is negated.
         progress = (watch.verdict.links, watch.verdict.ready_count, -len(attacher.pending), watch.known_total)
+        # Wait at least as long as a handshake can last. That time grows if the timeouts are raised.
         idle_deadline.seconds = run.boost.handshake_seconds(max_idle)
         idle_deadline.note_progress(*progress)
         await standstill.check(progress)
@@ -110,8 +111,8 @@ def _report(run: Run, watch: Watch, reported_phases: set[PhaseName], *, attachin
     else:
         # Not every node has been read in full yet, so also count the links from the nodes' own totals. Each
         # node has reported how many nodes it knows.
-        reported_links = watch.known_total - len(watch.views)  # each node also counts itself
-        links = max(links, reported_links)
+        links_from_totals = watch.known_total - len(watch.views)  # each node also counts itself
+        links = max(links, links_from_totals)
     shown_verdict = verdict._replace(links=min(links, verdict.total_links))
     run.report(Looked(verdict=shown_verdict, away=tuple(watch.away)))
     phase: PhaseName
@@ -165,7 +166,7 @@ def _is_failover_finished(watch: Watch) -> bool:
 
 
 class LookHook(Protocol):
-    """Helps nodes find each other faster than by gossip alone."""
+    """Work to do after each look. Most hooks send commands that help the cluster become Ready sooner."""
 
     async def after_look(self, watch: Watch) -> bool:
         """Send any commands that are due. Return True if an immediate next look may show their effect."""
@@ -228,6 +229,7 @@ class ReplicaAttacher:
         unknown_at_last_attempt = self._unknown_count_by_replica.get(step.node, node_count)
         newly_known = unknown_at_last_attempt - unknown_now
         knows_all = unknown_now <= 0
+        # Try again once the replica has met a quarter of the nodes that it did not know at the last attempt.
         is_worth_trying = knows_all or newly_known >= unknown_at_last_attempt / 4
         if is_worth_trying:
             self._unknown_count_by_replica[step.node] = unknown_now
@@ -298,8 +300,9 @@ class ExtraMeets:
             if not watch.is_small:
                 # Skip the MEET if the receiver only seems not to know the sender. In a large cluster, the
                 # receiver's view may be stale, but its count of known nodes is current.
-                knows_all = views[meet.peer].known_nodes >= len(self._nodes)
-                if knows_all and meet.node in verdict.nodes[meet.peer].unseen:
+                sender, receiver = meet.node, meet.peer
+                receiver_knows_all = views[receiver].known_nodes >= len(self._nodes)
+                if receiver_knows_all and sender in verdict.nodes[receiver].unseen:
                     continue
             yield meet
 

@@ -38,7 +38,7 @@ async def form(run: Run, goal: Goal) -> Goal:
         node_timeout = await boost.lower(goal.views)
     else:
         node_timeout = await boost.skip(skip_reason, goal.views)
-    handshake = handshake_seconds(node_timeout)
+    handshake_lifetime = handshake_seconds(node_timeout)
     # A node that lists only itself is not a member yet.
     members = [name for name, view in goal.views.items() if len(view.peers) > 1]
     new_primaries = NewPrimaries(run, goal)
@@ -47,29 +47,32 @@ async def form(run: Run, goal: Goal) -> Goal:
     await new_primaries.lower_timers()
     has_replanned = False
     stuck = False  # whether the previous plan stalled
-    standstill = Standstill(run, handshake)
+    standstill = Standstill(run, handshake_lifetime)
     while True:
         goal = await _check_owners(run, goal)
         planned_views = goal.views
         if skip_reason is not None:
-            await _pin_new_replicas(run, goal)
+            await _turn_off_stale_reads(run, goal)
         local_steps = [step for step in goal.plan.steps if not isinstance(step, Meet | Replicate | MoveSlots)]
         await run.actor.send(local_steps, planned_views)
         # After replanning, skip the MEETs that were sent recently, because their handshakes may still be
         # under way. But if the run was stuck, send all MEETs.
-        min_age = boost.handshake_seconds(handshake) if has_replanned and not stuck else 0.0
+        min_age = 0.0
+        if has_replanned and not stuck:
+            min_age = boost.handshake_seconds(minimum=handshake_lifetime)
         meets = run.meets.take_due_planned(goal.plan.meets, min_age)
         if meets:
             run.report(Phase("meet", _describe(meets)))
             await run.actor.send(meets, planned_views, again=has_replanned)
         # `follow_plan` sends the REPLICATE steps, each as soon as the replica knows its primary.
-        stop_reason = await follow_plan(run, goal, handshake, run_hooks, standstill)
+        stop_reason = await follow_plan(run, goal, handshake_lifetime, run_hooks, standstill)
         if members and stop_reason != "changed":
             await _check_clones(run, members, planned_views)
         if stop_reason == "ready":
             boosted = boost.report().used and skip_reason is None
             all_answered = await listing.wait(boosted=boosted)
             if all_answered:
+                # The run's goal keeps the plan that was followed. The returned goal has nothing left to do.
                 run.set_goal(goal._replace(views=run.views))
                 empty_plan = Plan(steps=(), groups=goal.plan.groups)
                 return goal._replace(views=run.views, plan=empty_plan)
@@ -78,7 +81,7 @@ async def form(run: Run, goal: Goal) -> Goal:
         # been replaced. With "ready", a node stopped answering during `listing.wait`.
         stuck = stop_reason == "stuck"
         if not stuck:
-            standstill = Standstill(run, handshake)
+            standstill = Standstill(run, handshake_lifetime)  # restarts the idle clock
         goal = await poll_goal(run, stuck=stuck)
         has_replanned = True
         restarted = restarted_since(planned_views, goal.views)
@@ -91,10 +94,10 @@ async def form(run: Run, goal: Goal) -> Goal:
         if stuck and not run.verdict.mesh:
             relaxed_timeout = await boost.relax_timeouts()
             if relaxed_timeout is not None:
-                handshake = handshake_seconds(relaxed_timeout)
+                handshake_lifetime = handshake_seconds(relaxed_timeout)
 
 
-async def _pin_new_replicas(run: Run, goal: Goal) -> None:
+async def _turn_off_stale_reads(run: Run, goal: Goal) -> None:
     """Turn off stale reads on each node that is about to become a replica of a primary with keys.
 
     Otherwise the node would report those keys as missing until it has synced. This also applies to a drained
@@ -112,7 +115,7 @@ async def _pin_new_replicas(run: Run, goal: Goal) -> None:
         # the primary's new address.
         if primary.key_count and replica.me.primary_id != primary.id:
             with suppress(NodeFailed):  # when the node is back, the run makes a new plan
-                await run.boost.borrow([step.node], stale_reads=True)
+                await run.boost.borrow([step.node], stale_reads=True)  # True turns them off
     run.warn(run.boost.warnings)
 
 

@@ -20,6 +20,7 @@ from clusterboot.core.observe.watch import Watch
 from clusterboot.core.up.run import Run
 from clusterboot.wire.ask import now
 
+# With fewer primaries, the vote of a node that has the low timeout could be a majority.
 _MIN_SERVING_PRIMARIES = 3
 
 
@@ -57,7 +58,7 @@ class NewPrimaries:
         self._waiting_since = dict.fromkeys(lowered, now())  # the same time for each node
 
     async def after_look(self, watch: Watch) -> bool:
-        """End the wait of at most one new primary that has waited long enough. Return whether this tried."""
+        """Try to end the wait of one new primary that has waited long enough. Return whether one was due."""
         if not self._waiting_since:
             return False
         views = watch.views

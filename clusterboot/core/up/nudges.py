@@ -47,7 +47,10 @@ class Nudges:
         self._grew_at = now()
 
     async def after_look(self, watch: Watch) -> bool:
-        """Nudge the next batch unless the nodes are busy; return whether any node was nudged."""
+        """Adapt the timeouts, and then nudge the next batch. Return whether any node was nudged.
+
+        No node is nudged while the nodes are still finding each other or are busy, or while one is away.
+        """
         await self._boost.adapt_timeouts(watch.answer_seconds, watch.away)
         self._answer_seconds.append(watch.answer_seconds)
         self._note_growth(watch)
@@ -85,7 +88,7 @@ class Nudges:
     def _is_linking(self, watch: Watch) -> bool:
         """Return whether the nodes are still finding each other."""
         is_growing = now() < self._grew_at + _STALL_SECONDS
-        all_pairs = len(watch.views) ** 2
+        all_pairs = len(watch.views) ** 2  # each node also counts itself as known
         return is_growing and self._known_pairs < _START_FRACTION * all_pairs
 
     def _due_nodes(self, watch: Watch) -> list[str]:

@@ -56,7 +56,7 @@ class PendingSaves:
         self._retries = 0
 
     def note_move(self, source: View, target: View) -> None:
-        """Record that keys are about to go from one primary to another."""
+        """Record that keys are about to go from one primary to another, and thus to the target's replicas."""
         views = self._run.views
         self._moves.add((source.name, target.name))
         for name in views.shard_of(views[target.name]):
@@ -123,6 +123,7 @@ class PendingSaves:
         else:
             if not any_has_files:
                 return goal  # no node had to save, so the goal is still current
+        # The goal is out of date: either nodes have saved, or a node has failed and the caller will retry.
         return await poll_goal(self._run)
 
     async def _save(self, names: Collection[str], views: Views) -> bool:
@@ -164,10 +165,10 @@ class PendingSaves:
         In that case, the sources' files must not be overwritten, because they may still have those keys.
         """
         problems = []
-        for name, view in self._targets.items():
-            if name not in self._saver.done and restarted_from_dump(view, views):
-                sources = self._sources_of(view, views)
-                problems.append(moved_keys_lost_problem(view.name, sources))
+        for name, view_at_move in self._targets.items():
+            if name not in self._saver.done and restarted_from_dump(view_at_move, views):
+                sources = self._sources_of(view_at_move, views)
+                problems.append(moved_keys_lost_problem(view_at_move.name, sources))
         raise_problems(problems)
 
     def _sources_of(self, target: View, views: Views) -> list[str]:

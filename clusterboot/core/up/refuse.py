@@ -66,9 +66,10 @@ def _one_warning_per_user(lacking: Iterable[Problem]) -> list[Problem]:
 async def check_other_run(run: Run, goal: Goal) -> None:
     """Report another active run, if there is one.
 
-    Call this before reporting the goal's problems, because they may only be that run's unfinished work. If
-    this run is a dry run of a rebalance, it is refused. The real run would be refused too, when it tries to
-    lock the cluster.
+    Call this before reporting the goal's problems, because they may only be that run's unfinished work.
+
+    A run with no rebalancing to do gets a warning. A real rebalance needs no check here, because it is
+    refused when it tries to lock the cluster. A dry run takes no lock, so it gets that refusal here.
     """
     if not run.rebalance.has_work(goal):
         pending = (*run.members.leaving.pending_warnings(), *borrowed_setting_warnings(goal.views))

@@ -51,7 +51,8 @@ class ReplicaListing:
         # The primaries that were sent WAIT: before their first replica connected, and after it connected.
         self._sent_without_replica: set[str] = set()
         self._sent_with_replica: set[str] = set()
-        # True once a node has rejected WAIT, or `wait` has ended. A mesh-only run attaches no replicas.
+        # True once a node has rejected WAIT, or `wait` has ended. In a mesh-only run, it is True from the
+        # start, because such a run attaches no replicas.
         self._done = run.mesh_only
 
     async def after_look(self, watch: Watch) -> bool:
@@ -114,10 +115,10 @@ class ReplicaListing:
             failed = bool(away)
             return bool(behind) and not failed
 
-        limit = self._wait_seconds(boosted=boosted)
-        pings_come_soon = limit is not None
-        if limit is None:
-            limit = _BOOSTED_SECONDS  # without a wait for pings, this only limits `_advance`
+        ping_wait = self._wait_seconds(boosted=boosted)
+        pings_come_soon = ping_wait is not None
+        # Even without a wait for pings, `_advance` needs a time limit.
+        limit = _BOOSTED_SECONDS if ping_wait is None else ping_wait
         half_of_remaining = run.deadline.remaining() / 2  # leave time for the rest of the run
         with suppress(TimeoutError):
             async with asyncio.timeout(min(limit, half_of_remaining)):
@@ -142,6 +143,7 @@ class ReplicaListing:
         views = self._run.views
         replicas = [name for name, view in views.items() if view.me.primary_id == primary.id]
         with suppress(NodeFailed):  # ignore a failure, because the cluster was Ready a moment ago
+            # WAIT advances the offset again, so a replica reaches the new offset only through the stream.
             _, info = await fleet.ask(primary.name, _WAIT, INFO_REPLICATION)
             primary_offset = to_int(parse_fields(info).get("master_repl_offset", ""))
 

@@ -192,7 +192,7 @@ class Run:
                 self.deadline.note_progress(1, key=event.step)  # each step counts only once
             case events.MoveProgress():
                 self.deadline.note_progress(event.slots, event.keys, key="moves")
-            case events.Looked():
+            case events.Looked():  # the bytes that replicas have read in a full sync
                 for view in self.views.values():
                     synced_bytes = to_int(view.info.get("master_sync_read_bytes", ""))
                     if synced_bytes:
@@ -235,7 +235,7 @@ async def look_again(run: Run) -> Views:
         listed = run.members.listed
         look = await look_at(run.fleet, listed.names)
         if not look.away:
-            already_away = run.members.away
+            already_away = run.members.away  # retiring members only; all listed nodes have answered
             gone = run.rebalance.gone
             members, views = await find_members(run.fleet, listed, look.views, away=already_away, gone=gone)
             # If a retiring member has just stopped answering, wait for it like any other node.
