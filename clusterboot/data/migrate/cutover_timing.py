@@ -11,11 +11,13 @@ from clusterboot.errors import Problem, not_ready, refusal
 # One round of copying may take at most this share of the pause. The reason is that a cutover needs two rounds
 # and a few checks.
 ROUND_SHARE = 1 / 4
+# The highest value that --max-pause accepts, in seconds.
 LONGEST_PAUSE = 60
 # Give up once the remaining work has not shrunk for this many seconds, and also for this many rounds.
 _PATIENCE_SECONDS = 10.0
 _PATIENCE_ROUNDS = 5
-# The work counts as shrunk once it takes less than this share of the time that it took when it last shrank.
+# The work counts as shrunk once the time that it needs falls below this share of the baseline. That shorter
+# time then becomes the baseline.
 _SHRUNK_SHARE = 0.9
 _QUIETER_TIME_ADVICE = (
     "if the writers can stop, use 'clusterboot restore' instead. Otherwise, wait for a quieter time"
@@ -28,7 +30,7 @@ class CatchUp:
     def __init__(self, max_pause: float, now: float) -> None:
         self._max_pause = max_pause
         self._needed_seconds = inf
-        self._seconds_when_shrunk = inf
+        self._baseline_seconds = inf
         self._shrunk_at = now
         self._rounds_since_shrunk = 0
 
@@ -39,8 +41,8 @@ class CatchUp:
         """
         self._needed_seconds = seconds + sum(slow_keys.values())
         self._rounds_since_shrunk += 1
-        if self._needed_seconds < _SHRUNK_SHARE * self._seconds_when_shrunk:
-            self._seconds_when_shrunk = self._needed_seconds
+        if self._needed_seconds < _SHRUNK_SHARE * self._baseline_seconds:
+            self._baseline_seconds = self._needed_seconds
             self._shrunk_at = now
             self._rounds_since_shrunk = 0
 
@@ -55,7 +57,7 @@ class CatchUp:
 
 
 def _or_longer_pause(round_seconds: float, max_pause: float) -> str:
-    """Return the end of a hint that suggests a longer pause, or "" if that pause would exceed the maximum.
+    """Return the end of a hint that suggests a longer pause, or "" if it would exceed LONGEST_PAUSE.
 
     The suggestion is doubled, because the next run's rounds may take twice as long.
     """

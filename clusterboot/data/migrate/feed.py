@@ -23,7 +23,7 @@ from clusterboot.wire.replies import raise_errors
 _ACK_SECONDS = 0.25
 # Max bytes of unparsed writes that a feed keeps. They wait on this machine, because they would use the
 # source's memory if they waited in its output buffer.
-_MAX_UNREAD_BYTES = 2**30
+_MAX_UNPARSED_BYTES = 2**30
 # Parse about this many bytes at a time. The stream is read only between two such portions, so a big portion
 # would make the feed fall behind.
 _PARSE_BYTES = 2**15
@@ -45,10 +45,10 @@ class Feed:
         self._failure: ClusterbootError | None = None
 
     async def receive(self) -> None:
-        """Collect the stream until it breaks. The next `wait_for` then raises."""
+        """Collect the stream until it breaks or too much is unparsed. From then on, `wait_for` raises."""
         node = self._connection.node
         try:
-            while self.received - self.parsed <= _MAX_UNREAD_BYTES:
+            while self.received - self.parsed <= _MAX_UNPARSED_BYTES:
                 chunk = await self._connection.read_writes()
                 self._chunks.append(chunk)
                 self.received += len(chunk)
@@ -58,7 +58,7 @@ class Feed:
             message = f"{node} stopped sending its writes."
             hint = f"check its log, and {CHECK_SOURCE}"
             self._failure = NodeFailed(node_problem("feed-lost", message, node, hint=hint))
-        self._arrived.set()
+        self._arrived.set()  # wake up `wait_for`, so that it sees the failure
 
     async def acknowledge(self) -> None:
         """Keep sending ACKs, so that the primary does not drop this reader.
@@ -110,9 +110,9 @@ class Feed:
 @asynccontextmanager
 async def open_feed(fleet: Asker, primary: View) -> AsyncIterator[Feed]:
     """Yield a feed that gets all of the primary's writes from this moment on. Raises NodeFailed."""
-    # Ask for an RDB file without keys. Redis 6.2 does not know that option, and sends all keys.
-    # Do not announce a server version. If Valkey got one, its CLUSTER SETSLOT would wait for this reader.
+    # Announce no server version here. If Valkey got one, its CLUSTER SETSLOT would wait for this reader.
     capabilities = encode_command(b"REPLCONF", b"capa", b"eof", b"capa", b"psync2")
+    # Ask for an RDB file without keys. Redis 6.2 does not know that option, and sends all keys.
     no_keys = encode_command(b"REPLCONF", b"rdb-filter-only", b"")
     name = primary.name
     async with fleet.raw(name) as connection:
@@ -144,5 +144,6 @@ async def _note_save_progress(fleet: Asker, primary: View) -> None:
         with suppress(NodeFailed):  # a node is silent while it forks
             [reply] = await fleet.ask(primary.name, INFO_PERSISTENCE)
             fields = parse_fields(reply)
+            # The time of the previous save tells the running save apart from earlier ones.
             this_save = (primary.name, fields.get("rdb_last_save_time"))
             note_progress(*save_progress(primary, fields), key=this_save)

@@ -61,7 +61,7 @@ class Fence:
             if value >= FENCE:
                 original = value - FENCE
                 await ask_or_raise(self._fleet, name, ("CONFIG", "SET", FENCE_SETTING, str(original)))
-            self.nodes.remove(name)
+            self.nodes.remove(name)  # safe, because `ask_all` iterates over a copy
 
         _, problems = await ask_all(self.nodes, unfence_node)
         return list(problems.values())

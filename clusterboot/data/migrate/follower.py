@@ -89,7 +89,7 @@ class Follower:
         for keys in work.groups:
             started = now()
             await self._copy_for_replay(keys)
-            for key in keys:
+            for key in keys:  # a group is always copied whole, so each key takes the group's time
                 self.backlog.note_copy(key, now() - started)
         self.copying = set()
         if paused and self.backlog.changed:  # a failed replay has left keys to copy again
@@ -128,6 +128,7 @@ class Follower:
         # A server that is over its maxmemory may refuse to queue commands.
         replies = await self._ask_source("EXEC", commands, ignore="^OOM|^EXECABORT")
         # The reply to MULTI comes first, then one QUEUED per command, and then the elements of EXEC's reply.
+        # If EXEC has failed, its error takes the place of `info`, and `any_rejected` catches that below.
         exec_start = 1 + len(queued)
         *dumps, info = replies[exec_start:]
         # Never replay a group that has field TTLs. A field could expire on the target while the command that
@@ -176,7 +177,8 @@ class Follower:
             encode_command(command, key) for command, key in zip(length_commands, keys, strict=True)
         ]
         clocks = await self._writer.clocks_for(self._origin)
-        # If the clocks differ, copy the remaining TTLs instead of the absolute expiry times.
+        # Copy the absolute expiry times if possible. Copy the remaining TTLs instead if the clocks differ, or
+        # if the source has only PTTL. `expiries` below holds whichever of the two was read.
         ttl_query = "PTTL" if clocks.skews else self._origin.expiry_command
         expire_command = b"PEXPIRE" if ttl_query == "PTTL" else b"PEXPIREAT"
         ttl_queries = encode_per_key([ttl_query], keys)
@@ -236,6 +238,7 @@ class Follower:
     async def _ask_source(
         self, label: str, commands: Sequence[bytes], ignore: str = "^WRONGTYPE"
     ) -> list[RawReply]:
+        """Return the source's replies. An error reply raises, unless it matches the pattern `ignore`."""
         source = await self._reader.connect()
         with self._origin.rewording_errors():
             replies = await source.ask(label, b"".join(commands), len(commands))

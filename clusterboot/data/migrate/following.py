@@ -49,7 +49,8 @@ class Following:
         # The libraries were read before the feeds began, so the first `apply` has to read them again.
         self._functions_unchecked = True
         self._watched: list[set[bytes]] = []  # the keys of each batch that is being compared
-        # The next `collect` to start sets this event once it is done. One that is already running does not.
+        # Wait on this event to wait for a whole new call to `collect`. A call that is already running does
+        # not set it.
         self._next_collection = asyncio.Event()
         # Each entry has a time, and the total number of writes that were followed up to that time.
         self._write_totals = deque([(now(), 0)], maxlen=_RATE_ROUNDS)
@@ -144,7 +145,10 @@ class Following:
 
     @asynccontextmanager
     async def in_background(self, *, only_collect: bool = False) -> AsyncIterator[None]:
-        """Keep following during the block. When the block ends normally, the current round is finished."""
+        """Keep following during the block. If the block ends normally, wait for the current round to finish.
+
+        With `only_collect`, the changes are added to the backlogs, but are not applied.
+        """
         done = asyncio.Event()
 
         async def follow() -> None:
@@ -166,6 +170,9 @@ class Following:
 
         The block compares `keys`, and records each difference in `differing`. A key is removed from both, in
         place, if it changes during the block, is still waiting for its copy, or is being replayed.
+
+        Two kinds of difference are also removed from `differing`: a key with a different TTL is copied again,
+        and a key that cannot be compared gets only a warning.
         """
         self._drop_changing(keys)
         self._watched.append(keys)
@@ -179,7 +186,7 @@ class Following:
             elif kind == TTL_DIFFERS:
                 # Copy the key again instead of reporting it. Redis 6.2 tells only the remaining TTL, so a
                 # slow reply makes the TTL on the target too long.
-                for follower in self.followers:
+                for follower in self.followers:  # only the follower that has the key's slot will copy it
                     follower.backlog.copy_again([key])
                 del differing[key]
             elif kind == UNCOMPARABLE:

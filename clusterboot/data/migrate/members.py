@@ -68,7 +68,7 @@ async def read_roles(session: LiveSession, views: Views) -> Views:
         view = replace(views[name], info=info, databases=databases)
         if in_cluster:
             return with_peers(session.fleet, view, *cluster_replies)
-        return as_cluster_node(view)
+        return as_cluster_node(view)  # give a standalone server a role and slots too
 
     latest = await _read_all(session, views, read)
     return Views({view.name: view for view in latest})
@@ -169,7 +169,7 @@ async def successor_warnings(
 ) -> list[Problem]:
     """Return warnings about what the application has on the `source`, but will lack on the `targets`.
 
-    `used` names the ACL users that the application logs in as.
+    `fleet` reaches the `targets`. `used` names the ACL users that the application logs in as.
     """
     requests = [source_fleet.ask(source.name, ACL_LIST, *config_queries(source))]
     for view in targets:

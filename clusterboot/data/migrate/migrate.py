@@ -9,7 +9,8 @@
     save     the target's primaries, so that clients do not switch to nodes with nothing on disk
     cutover  pause writes, fence the source, copy the last changes, and check both sides
     switch   the clients with the user's command
-    save     all nodes of the target, because users delete the source afterward. Clients can already write
+    save     all nodes of the target, because users delete the source afterward. Clients can write to the
+             target during this save
 
 A run stores no state. Until the fence, the source is only read. After the cutover, only `undo` lifts the
 fence.
@@ -144,7 +145,7 @@ class _Migration:
         try:
             await request.switch()
         finally:
-            await cutover.resume_writes()
+            await cutover.resume_writes()  # this ends only the pause: the fence keeps rejecting writes
         await self._save_last_writes(cutover.target_views)
         with suppress(NodeFailed):  # the user's switch command may have stopped the source
             nodes = await members.read_source_nodes(request.source, source.views, commands)
@@ -194,6 +195,7 @@ class _Migration:
         target_seconds = await round_trip_seconds(request.target.fleet, target.owners[0].name)
         raise_problems([distance_refusal(source_seconds, target_seconds, request.max_pause)])
         for view in source.owners:
+            # This is about the server's own replication backlog, which PSYNC creates, not about `Backlog`.
             check_backlog(session, view, "a migration")
         session.warn(refusals.quorum_warnings(node.view for node in nodes))
         users = {client.get("user", "") for client in refusals.application_clients(nodes)}
@@ -214,6 +216,7 @@ class _Migration:
         primaries = count_of(len(source.owners), "primary", "primaries")
         detail = f"waiting for {primaries} to send writes"
         session.begin_phase("attach", detail, activity="waiting for the source to fork")
+        # Followers overwrite the earlier copies of changed keys, so they replace even without `discard`.
         writer = KeyWriter(
             session, checked.views, policy="replace", inventory=checked.inventory, big_keys=self._big_keys
         )
@@ -295,18 +298,19 @@ async def undo(session: Session, source: LiveSession) -> MigrateResult:
             first_member = next(iter(views.values()))
             raise_problems([refusals.replica_refusal(first_member)])
         views = await members.with_fence_settings(source, views)
-        fenced = [name for name, view in views.items() if is_fenced(view)]
-        fence = Fence(source.fleet, fenced)
+        fenced_before = [name for name, view in views.items() if is_fenced(view)]
+        fence = Fence(source.fleet, fenced_before)
         problems = await fence.lift()
         with suppress(NodeFailed):
-            stats = await ask_each(source.fleet, fenced, COMMAND_STATS)
+            stats = await ask_each(source.fleet, fenced_before, COMMAND_STATS)
             calls = {name: command_calls(as_text(reply)) for name, reply in stats.items()}
             session.warn(refusals.saved_fence_warnings(calls))
     source.warn(refusals.still_fenced_warning(problem) for problem in unreached)
     # Nothing was copied, but a result keeps the run's duration and warnings in `copy`.
     copy = RestoreResult(seconds=session.deadline.elapsed, warnings=tuple(session.warnings))
-    unfenced = tuple(name for name in fenced if name not in fence.nodes)
-    result = MigrateResult(copy=copy, fenced=bool(fence.nodes), unfenced=unfenced)
+    still_fenced = fence.nodes
+    unfenced = tuple(name for name in fenced_before if name not in still_fenced)
+    result = MigrateResult(copy=copy, fenced=bool(still_fenced), unfenced=unfenced)
     if problems:
         error = NodeFailed(*map(source.reword, problems))
         error.partial_result = result

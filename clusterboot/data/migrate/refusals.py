@@ -20,7 +20,7 @@ FEED_NAME = "clusterboot-migrate"
 # The name of the connection that lists a source's clients.
 ASKER_NAME = "clusterboot-check"
 MAX_LAG_SETTING = "min-replicas-max-lag"
-# Each earlier version has one of two flaws: it cannot pause writes alone, or its scripts get past the fence.
+# Earlier versions either cannot pause writes without also pausing reads, or let scripts get past the fence.
 _OLDEST_SOURCE = Version(6, 2, 7)
 # Max characters of a command's name in a message.
 _MAX_SHOWN_COMMAND = 50
@@ -120,12 +120,13 @@ def _other_databases(node: SourceNode) -> Problem | None:
 def database_refusal(name: str, used: Collection[int], user: str = "keys") -> Problem | None:
     """Return a refusal if any of the `used` databases is not database 0.
 
-    `user` is the message's phrase for what occupies the databases.
+    `user` is not an ACL user, but the message's phrase for what occupies the databases.
     """
     others = sorted(set(used) - {0})
     if not others:
         return None
-    return _other_databases_problem(name, others, occupant=user, database_to_copy=min(used))
+    lowest_used = min(used)  # this may be database 0
+    return _other_databases_problem(name, others, occupant=user, database_to_copy=lowest_used)
 
 
 def _other_databases_problem(
@@ -289,10 +290,11 @@ def count_problem(
     after the last copy, because it may still evict keys. `unserved` is the number of keys that a node holds
     in another node's slots. The counts may differ by that many.
     """
-    on_source_before, source_hashes = _lasting_keys(source_before)
+    on_source_before, source_volatile_hashes = _lasting_keys(source_before)
     on_source_after, _ = _lasting_keys(source_after)
-    on_target, target_hashes = _lasting_keys(target)
-    slack = source_hashes + target_hashes + unserved
+    on_target, target_volatile_hashes = _lasting_keys(target)
+    # A hash whose fields all expire vanishes, although it is counted as a key without a TTL.
+    slack = source_volatile_hashes + target_volatile_hashes + unserved
     if on_source_after - slack <= on_target <= on_source_before + slack:
         return None
     return differing_problem(
@@ -315,6 +317,7 @@ def quorum_warnings(views: Iterable[View]) -> Iterator[Problem]:
     The source counts the feed as a replica, which weakens that protection.
     """
     owners = [view for view in views if view.me.slots]
+    # FENCE_SETTING is min-replicas-to-write. There is no fence yet, so this is the operator's own value.
     names = [view.name for view in owners if to_int(view.config.get(FENCE_SETTING, "")) > 0]
     if names:
         message = f"{with_verb(names, 'counts')} clusterboot as a replica, which weakens {FENCE_SETTING}."

@@ -18,6 +18,7 @@ HARMLESS = frozenset(b"PING REPLCONF PUBLISH SPUBLISH SCRIPT".split())
 SWEEPING = frozenset(b"FLUSHALL FLUSHDB SWAPDB SFLUSH TRIMSLOTS CLUSTER".split())
 # A replayed key gets its TTL only at the cutover, so these need no replay.
 TTL_CHANGES = frozenset(b"EXPIRE EXPIREAT PEXPIRE PEXPIREAT PERSIST".split())
+# These move an element from one list to another.
 LIST_MOVES = frozenset((b"LMOVE", b"RPOPLPUSH"))
 # The replayable commands, each of which changes one key and reads no other key. They are grouped by data
 # type, under the command that returns the length of a key of that type.
@@ -35,7 +36,7 @@ for _length_command, _names in _REPLAYABLE.items():
     for _name in _names.split():
         LENGTH_COMMANDS[_name] = _length_command
 _XADD_FLAGS = (b"NOMKSTREAM", b"KEEPREF", b"DELREF", b"ACKED")
-# Redis 6.2 can replicate a script itself, which may write to keys that it does not name.
+# Redis 6.2 can replicate a script instead of its writes, and a script may write keys that it does not name.
 _SCRIPTS = (b"EVAL", b"EVALSHA")
 # Since Redis 7.0, each row of COMMAND's reply lists the command's subcommands at this index.
 _SUBCOMMANDS_FIELD = 9
@@ -75,7 +76,8 @@ def command_table(rows: Iterable[Any]) -> CommandTable:
         movable = b"movablekeys" in flags
         has_fixed_keys = first != 0
         if has_fixed_keys:
-            end = None if last == -1 else last + 1  # a negative position counts from the end
+            # `last` is inclusive, and counts from the end if it is negative. So -1 means the final word.
+            end = None if last == -1 else last + 1
             positions[name] = KeyPositions(keys=slice(first, end, step), movable=movable)
         elif movable:
             no_words = slice(0)

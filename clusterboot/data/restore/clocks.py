@@ -60,7 +60,7 @@ async def _read_clock(fleet: Asker, name: str) -> Clock:
     [reply] = await fleet.ask(name, ("INFO", "server"))
     fields = parse_fields(reply)
     end_ms = 1000 * time.time()
-    half_round_trip = abs(end_ms - start_ms) / 2
+    half_round_trip = abs(end_ms - start_ms) / 2  # `abs`, in case this machine's clock was set back
     microseconds = to_int(fields.get("server_time_usec", ""))
     if not microseconds:  # the server does not tell its time, so its clock never counts as different
         return Clock(ahead=0, error=inf)
@@ -80,5 +80,6 @@ def clock_warning(skews: dict[str, int], origin: Origin) -> Problem:
     if origin.live:
         message += f"that of {origin.view.name}. Keys keep their remaining TTL, but hash fields do not."
         return warning("clocks-differ", message, name, hint="synchronize the clocks, for example with NTP")
+    # The source is an RDB file, which a server on this machine has loaded.
     message += "this machine's. Keys that have expired by either clock are skipped."
     return warning("clocks-differ", message, name, hint="synchronize the clocks first, for example with NTP")

@@ -44,6 +44,7 @@ _UNKNOWN_COUNT = 0xFFFF
 _HEADER_BYTES = 10
 # In a value that LZF has compressed, this many bytes are more than enough to unpack the header.
 _PACKED_HEADER_BYTES = 64
+# The RDB types of strings and lists.
 _STRING = 0
 _LIST_SINCE_REDIS_7 = 18
 _OLDER_LIST = 14
@@ -99,7 +100,7 @@ def expanded_memory(dump: bytes, *, compresses_lists: bool) -> int:
     """
     kind = dump[0]
     if kind == _STRING:
-        return max_memory(dump)
+        return max_memory(dump)  # for a string, this is simply its uncompressed size
     if kind in _ENTRY_COUNT_FIELDS:
         return _expanded_compact_size(dump)
     if kind in _LISTS and not compresses_lists:

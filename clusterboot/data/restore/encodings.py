@@ -48,6 +48,7 @@ def loader_settings(target: Mapping[str, int], loader: View) -> dict[str, int]:
     """Return the settings with which a local server stores keys as the target will."""
     if loader.version[:2] >= _SET_LISTPACKS_SINCE:
         return dict(target)
+    # Leave out the set-max-listpack-* settings, which an older server does not know.
     return {setting: value for setting, value in target.items() if "listpack" not in setting}
 
 

@@ -96,7 +96,7 @@ def choose_loader(
 
     A server that loads the files only with a relaxed version check is the last choice. So for files from
     Redis and a Valkey target, Redis is preferred, because it can name the keys that Valkey cannot read.
-    Raises UsageError.
+    `encodings` has the target's settings from `read_encodings`. Raises UsageError.
     """
     # If the target does not read some file's format by default, its version check must be relaxed.
     # Otherwise, `file_format_refusal` would already have refused that file.
