@@ -29,7 +29,7 @@ _TRIGGER_PERCENT: Mapping[str, int] = {"keys": 10, "memory": 10, "load": 20}
 _AIM_PERCENT = 5
 # Every slot gets a small base size, even if it is empty. The base sizes add up to this fraction of the total.
 _BASE_FRACTION = 0.01
-# The minimum size at which a slot is reported as too big. Any primary has room for a smaller slot.
+# A slot of up to this size is never reported as too big, because any primary has room for it.
 _MIN_OVERSIZED: Mapping[str, int] = {"keys": 1000, "memory": 1_000_000, "load": 0}
 # When balancing by load, a primary's excess is split into about this many runs of slots. Runs with little
 # data move first.
@@ -109,10 +109,10 @@ def moves_by_contents(
     for _ in range(_MAX_ROUNDS):
         best = _Round(owners, names, weights, contents, big_first=False)
         if best.max_fill > 1 + tolerance:
-            big_first = _Round(owners, names, weights, contents, big_first=True)
+            alternative = _Round(owners, names, weights, contents, big_first=True)
             # Placing big slots first moves more data, so it has to be clearly better.
-            if big_first.max_fill + tolerance < best.max_fill:
-                best = big_first
+            if alternative.max_fill + tolerance < best.max_fill:
+                best = alternative
         if best.owners == owners:
             break
         owners = best.owners
@@ -164,7 +164,8 @@ def oversized_slots(weights: Iterable[float], contents: SlotUsage) -> list[int]:
 class _Round:
     """One round of balancing, in which each primary either gives or receives slots.
 
-    `owners` has each slot's resulting owner. `max_fill` is the fullest primary's total divided by its share.
+    The constructor runs the round and leaves the result in two attributes. `owners` has each slot's new
+    owner. `max_fill` is the fullest primary's total divided by its share.
     """
 
     def __init__(
@@ -234,7 +235,7 @@ class _Round:
         return goals
 
     def _percent_off(self, name: str) -> float:
-        """Return how far a primary is from its share, in percent."""
+        """Return how far a primary's total is from its goal, in percent of the smaller of the two."""
         smaller, larger = sorted((self._totals[name], self._goals[name]))
         if smaller == 0:
             return 0 if larger == 0 else 100
@@ -275,10 +276,10 @@ class _Round:
             slack_by_name[name] = 0
         to_send, to_receive = amounts_to_move(self._totals, self._goals, slack_by_name)
         for name in sorted(to_send, key=lambda name: to_send[name], reverse=True):
-            remaining = self._move_off(name, to_send[name], to_receive)
+            unmoved = self._move_off(name, to_send[name], to_receive)
             is_retiring = name not in self._weights
             if is_retiring:
-                self._drain(remaining)
+                self._drain(unmoved)
 
     def _move(self, slots: Iterable[int], target: str) -> None:
         for slot in slots:
@@ -287,7 +288,10 @@ class _Round:
             self.owners[slot] = target
 
     def _move_off(self, source: str, amount: float, to_receive: dict[str, float]) -> list[int]:
-        """Move `amount` off a primary, as far as its slots fit elsewhere. Return the slots that it keeps."""
+        """Move `amount` off a primary, as far as its slots fit elsewhere. Return the slots that it keeps.
+
+        What a target receives is subtracted from its entry in `to_receive`.
+        """
         remaining = [slot for slot, name in enumerate(self.owners) if name == source]
         final_total = self._totals[source] - amount
         run_size = amount / self._runs_per_source
@@ -362,9 +366,13 @@ class _Round:
         ends_joined = neighbors.count(target)
         return ends_cut - ends_joined
 
-    def _drain(self, remaining: Iterable[int]) -> None:
-        """Move a retiring primary's last slots. Small slots go to the owner of the preceding slot."""
-        for slot in remaining:
+    def _drain(self, slots: Iterable[int]) -> None:
+        """Move a retiring primary's last slots.
+
+        A small slot goes to the owner of the preceding slot, unless that owner is retiring too. Every other
+        slot goes to the emptiest primary.
+        """
+        for slot in slots:
             size = self._padded_sizes[slot]
             target = self.owners[slot - 1]  # for slot 0, this wraps around to the owner of the last slot
             if target not in self._weights or size > self._max_run_error:

@@ -18,7 +18,7 @@ def keepers(steps: Sequence[Step], views: Views) -> set[str]:
     if not any(view.key_count for view in views.values()):
         return successors
     emptied = {step.node for step in steps if _empties_node(step, views)}
-    others: set[str] = set()
+    others: set[str] = set()  # the nodes that have the same keys as an emptied node
     for name in emptied:
         others |= _nodes_with_same_keys(views[name], views)
     return successors | (others - emptied)
@@ -50,7 +50,8 @@ def _nodes_with_same_keys(view: View, views: Views) -> set[str]:
 def _may_have_had_keys(view: View) -> bool:
     """Return whether a node without slots is a primary that may have had keys.
 
-    Either the primary may have owned slots, or its keys may have been merged into other nodes.
+    An epoch above 0 suggests that the primary has owned slots. Unsaved changes suggest that its keys have
+    been merged into other nodes.
     """
     if view.me.is_replica:
         return False

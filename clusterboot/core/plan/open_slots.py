@@ -27,10 +27,10 @@ from clusterboot.errors import Problem, join_steps, refusal
 def _unowned_refusal(owner: str, others: Sequence[str], owner_id: str, slots: Slots) -> Problem:
     """Refuse slots that have no owner, because their keys may be on the unreachable nodes in `others`.
 
-    If those nodes have lost their data, the advice is to assign the slots to `owner`.
+    `owner` is only the proposed owner: it should get the slots if those nodes have lost their data.
     """
-    # For one node, the message ends with "a may have the keys but does not answer." The first step reads
-    # "if a still has its data, list it under 'nodes', run … to see how to start it safely, and stop here".
+    # With `others` = ["n1"], the message ends with "n1 may have the keys but does not answer." The first
+    # step starts with "if n1 still has its data, list it under 'nodes'".
     return refusal(
         "open-slot-unclear",
         f"{_slots_are(slots)} open from an unfinished move, and no node serves {it_or_them(slots)}. "
@@ -296,7 +296,7 @@ class _Planner:
             with_keys_elsewhere += [slot for slot in counts if self._owner_by_slot.get(slot) != name]
         undecided = opened | disputed_slots(views) | Slots.from_numbers(with_keys_elsewhere)
         for name, stale in stale_open_slots(views).items():
-            to_close = stale - undecided
+            to_close = stale - undecided  # `_plan_slot` decides on the others below
             if to_close:
                 # Send STABLE to the replica's primary. A primary accepts STABLE even if the slot is closed,
                 # and propagates the command to its replicas.
@@ -336,7 +336,7 @@ class _Planner:
         if owner is None:
             # The previous owner lost the slot through DELSLOTS, or it ran a SETSLOT NODE that the target
             # never got.
-            owner = self._new_owner(slot)
+            owner = self._new_owner(slot)  # only a proposal until the AddSlots below
             absent_ids = self._absent_ids(slot)
             if absent_ids:  # an absent node may have the keys, so the slot stays unowned
                 if is_open:
@@ -399,6 +399,7 @@ class _Planner:
             if name != target:
                 self._decisions[SetStable, name].append(slot)
         abandons_move = bool(named_id) and target is None
+        # The owner also needs STABLE if it is importing its own slot.
         if abandons_move or slot in self._importing[owner]:
             self._decisions[SetStable, owner].append(slot)
         if target is not None:
@@ -410,8 +411,8 @@ class _Planner:
         if self._migrating[owner].get(slot):
             return unmerged
         # The owner is not MIGRATING, so ignore an importer that names another primary as its source. That
-        # state remains from an interrupted deletion of leftovers (`moves.half_moved_slots`), not from a
-        # move. Keep an importer whose source is not currently a primary (None), because the owner may
+        # state remains from an interrupted deletion of leftovers (`resize/moves/half_moved_slots`), not from
+        # a move. Keep an importer whose source is not currently a primary (None), because the owner may
         # have taken over from that source.
         return [name for name in unmerged if self._source_of(name, slot) in (None, owner)]
 

@@ -147,7 +147,7 @@ def fresh_primaries(topology: Topology, formats: RdbFormats) -> set[str]:
     options = [declared | set(choice) for choice in choices]
     fitting = [option for option in options if _can_replicate(topology, option, current={}, formats=formats)]
     if not fitting:
-        return options[0]
+        return options[0]  # the choice that ignores versions
     if len(fitting) == 1:
         return fitting[0]
     nodes = {node.name: node for node in topology.nodes}
@@ -168,8 +168,10 @@ def _live_primaries(topology: Topology, current: Places, planned: set[str], form
     """
     existing = {name for name, place in current.items() if place.role == "primary"}
     named_as_primary = {node.replica_of for node in topology.nodes if node.replica_of}
+    # Unlike `declared_primaries`, this includes the nodes that are declared as replicas.
     declared = {node.name for node in topology.nodes if node.name in named_as_primary or declared_role(node)}
-    taken_over = {node.replica_of for node in topology.nodes if node.name in existing}
+    # If a node with `replica_of` is a primary now, it has taken over from the node that `replica_of` names.
+    replaced = {node.replica_of for node in topology.nodes if node.name in existing}
     candidates = [
         node for node in topology.nodes if node.name in named_as_primary or declared_role(node) != "replica"
     ]
@@ -177,10 +179,10 @@ def _live_primaries(topology: Topology, current: Places, planned: set[str], form
     # Prefer the planned primaries, so that an interrupted run continues as planned. But if a node's replica
     # has taken over, put that node last. Otherwise, the failover would be undone if the node returns empty.
     def drawbacks(node: Node) -> tuple[bool, bool, bool]:
-        was_taken_over = node.name in taken_over
+        was_replaced = node.name in replaced
         is_undeclared = node.name not in declared
         is_unplanned = node.name not in planned
-        return was_taken_over, is_undeclared, is_unplanned
+        return was_replaced, is_undeclared, is_unplanned
 
     candidates.sort(key=drawbacks)
     free = [node for node in candidates if node.name not in current]
@@ -228,9 +230,9 @@ def _can_replicate(topology: Topology, primaries: set[str], current: Places, for
     fixed = _fixed_primary_of(topology, primaries, current)
     free = [node.name for node in topology.nodes if node.name not in primaries and node.name not in fixed]
     counts = Counter(fixed.values())
-    existing = {name: counts[name] for name in primaries}
-    height, _extra = spread.fill_level(existing.values(), len(free))
-    return spread.VersionFit(formats, counts=existing, replicas=free, height=height).possible
+    replica_counts = {name: counts[name] for name in primaries}  # also has the primaries without replicas
+    height, _extra = spread.fill_level(replica_counts.values(), len(free))
+    return spread.VersionFit(formats, counts=replica_counts, replicas=free, height=height).possible
 
 
 def _current_primary_of(topology: Topology, primaries: set[str], current: Places) -> dict[str, str]:
@@ -269,12 +271,12 @@ def _assign_slots(
     assigned = dict(served)
     unassigned = NO_SLOTS
     for name, whole_share in planned_slots.items():
-        primary = current_primary_of.get(name, name)
+        recipient = current_primary_of.get(name, name)  # if `name` is a replica now, this is its primary
         share = whole_share & unserved
         # A node that took over from `name` inherits this share, unless that node has a share of its own.
-        has_other_share = primary != name and primary in planned_slots
-        if primary in primaries and not has_other_share:
-            assigned[primary] = assigned.get(primary, NO_SLOTS) | share
+        has_other_share = recipient != name and recipient in planned_slots
+        if recipient in primaries and not has_other_share:
+            assigned[recipient] = assigned.get(recipient, NO_SLOTS) | share
         else:
             unassigned |= share
     if unassigned:
@@ -302,6 +304,7 @@ def _fixed_primary_of(topology: Topology, primaries: set[str], current: Places) 
     for node in replicas:
         if node.name in primary_of or node.replica_of is None:
             continue
+        # If the node that `replica_of` names is itself a replica now, use that node's primary.
         primary = current_primary_of.get(node.replica_of, node.replica_of)
         if primary in primaries:
             primary_of[node.name] = primary
@@ -326,11 +329,14 @@ def _assign_replicas(
     free = [node for node in topology.nodes if node.name not in primaries and node.name not in primary_of]
     preferred: dict[str, str] = {}
     for name, planned_primary in planned_primary_of.items():
-        # Another node may have taken over from the planned primary.
-        primary = current_primary_of.get(planned_primary, planned_primary)
+        # Prefer the planned primary. If another node has taken over from it, prefer that node instead, unless
+        # that node is closer to the replica.
+        acting_primary = current_primary_of.get(planned_primary, planned_primary)
         replica = nodes[name]
-        if spread.closeness(nodes[primary], replica) <= spread.closeness(nodes[planned_primary], replica):
-            preferred[name] = primary
+        acting_closeness = spread.closeness(nodes[acting_primary], replica)
+        planned_closeness = spread.closeness(nodes[planned_primary], replica)
+        if acting_closeness <= planned_closeness:
+            preferred[name] = acting_primary
     primary_nodes = [node for node in topology.nodes if node.name in primaries]
     existing = Counter(primary_of.values())
     assigned = spread.assign_replicas(

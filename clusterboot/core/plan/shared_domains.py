@@ -50,6 +50,7 @@ def rebalance_hint(
 
 
 def _shared_domain(replica: Node, primary: Node) -> str | None:
+    """Return "zone", "host" or None. Nodes that share both a zone and a host count only under "zone"."""
     if replica.zone is not None and replica.zone == primary.zone:
         return "zone"
     if replica.host == primary.host and not is_loopback(replica.host):
@@ -85,9 +86,10 @@ def _unpin_hint(
     if not pinned:
         return None
     primaries = [node for node in topology.nodes if node.name not in primary_of]
-    best = improved_pairs(pairs, primaries, fixed=Counter(), formats=formats)
-    moved = [name for name in pinned if best[name] != primary_of[name]]
-    if not moved or _replicas_sharing(domain, topology, best):
+    # Each replica's primary after a rebalance in which no replica is pinned.
+    best_primary_of = improved_pairs(pairs, primaries, fixed=Counter(), formats=formats)
+    moved = [name for name in pinned if best_primary_of[name] != primary_of[name]]
+    if not moved or _replicas_sharing(domain, topology, best_primary_of):
         return None
     return f"replace 'replica_of' with 'role: replica' for {join_words(moved)}, then run '{REBALANCE}'"
 

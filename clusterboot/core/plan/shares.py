@@ -147,7 +147,8 @@ def _match(
 ) -> dict[tuple[str, str], Slots]:
     """Assign the `offered` slots to targets, and return the slots keyed by (source, target).
 
-    This makes two drafts, and picks the draft with the lower total of ranges and moves.
+    This makes two drafts, and picks the draft with the lower total of ranges and moves. The first draft fills
+    the targets in order. The second starts by extending the targets' ranges, and gives out the rest in order.
     """
     in_order = _Draft(pool, to_receive)
     in_order.give_in_order(offered.values())
@@ -224,7 +225,8 @@ class _Draft:
     def absorb_remainders(self, goal: Mapping[str, int], slack: Mapping[str, int]) -> None:
         """Reassign each tiny piece to a primary that ends up with the source's slots next to the piece.
 
-        A piece is reassigned only if both that primary and the piece's planned target stay close to `goal`.
+        A piece is reassigned only if both that primary and the piece's planned target stay close to `goal`
+        and to their planned slot counts. The second condition is what rules out the bigger pieces.
         """
         planned = Counter(self._after)
         counts = planned.copy()
@@ -243,7 +245,7 @@ class _Draft:
             # Take the slots on either side of this piece that the source owned, and find their final owners.
             neighbors = [self._after[slot] for slot in (low - 1, high + 1) if self._before[slot] == source]
             if target in neighbors:
-                continue
+                continue  # the piece already extends a range of its target
             takers = [name for name in neighbors if can_change_by(name, size)]
             if takers and can_change_by(target, -size):
                 taker = min(takers, key=lambda name: counts[name] - goal[name])

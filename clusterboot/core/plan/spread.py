@@ -97,6 +97,7 @@ def assign_replicas(
     fit = VersionFit(formats or {}, counts=counts, replicas=names, height=height)
     if not fit.possible:  # ignore the versions
         fit = VersionFit(formats={}, counts=counts, replicas=[], height=height)
+    # First, give replicas their preferred primaries. Only `extra_places` primaries may grow past `height`.
     kept: dict[str, str] = {}
     for node in replicas:
         primary = preferred.get(node.name)
@@ -199,6 +200,8 @@ def _assign_round_robin(
         replica_count, index = heappop(queue)
         primary = primaries[index]
         stacks.sort(key=furthest_then_fullest)
+        # The primary is queued again only if it gets a replica. It gets none if that would leave some replica
+        # without a compatible primary.
         for stack in stacks:
             was_assigned = fit.try_assign(primary.name, stack[-1].name, replica_count)
             if was_assigned:
@@ -208,8 +211,6 @@ def _assign_round_robin(
                 pairs.append((replica, primary))
                 break
         stacks = [stack for stack in stacks if stack]
-        # If no replica fit, this primary is not queued again. Giving it a replica would leave another replica
-        # without a compatible primary.
     return pairs
 
 
@@ -234,13 +235,13 @@ def _swap_for_distance(
             if own_closeness == 0:
                 continue  # already as distant as possible
             for right, (other_replica, other_primary) in enumerate(pairs):
-                unswapped = own_closeness + closeness(other_primary, other_replica)
-                swapped = closeness(primary, other_replica) + closeness(other_primary, replica)
-                if unswapped <= swapped:
+                closeness_now = own_closeness + closeness(other_primary, other_replica)
+                closeness_if_swapped = closeness(primary, other_replica) + closeness(other_primary, replica)
+                if closeness_if_swapped >= closeness_now:
                     continue
                 if not (_fits(fit, primary, other_replica) and _fits(fit, other_primary, replica)):
                     continue
-                if other_replica is None:
+                if other_replica is None:  # a vacancy, so the swap changes both primaries' counts
                     stays_even = counts[primary.name] == height + 1 and counts[other_primary.name] == height
                     if not stays_even:
                         continue
@@ -282,6 +283,7 @@ class VersionFit:
         if not self.formats:
             return True
 
+        # The same test as `rdb_readable`, but with the reader first: `fits` gets the wanted format first.
         def reads(reader: RdbFormat, sent: RdbFormat) -> bool:
             return rdb_readable(sent, reader)
 
