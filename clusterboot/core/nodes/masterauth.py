@@ -81,23 +81,23 @@ def _login_remedy(partners: _Pairs, views: Views, nodes: Iterable[Node], user: s
     own_logins = {node.name: node.auth for node in nodes if node.auth}
     partner_logins = {name: own_logins.get(partner, Auth()) for name, partner in partners.items()}
     username = user or "default"
-    expressions = {name: _shell_password(auth, username) for name, auth in partner_logins.items()}
-    # The logins for which the topology names no variable or file.
-    sourceless_logins = {partner_logins[name] for name in partners if expressions[name] is None}
-    distinct_passwords = {auth.password for auth in sourceless_logins}
+    shell_passwords = {name: _shell_password(auth, username) for name, auth in partner_logins.items()}
+    # The logins whose password has no shell expression. The user has to put it into `_AUTH_VARIABLE`.
+    manual_logins = {partner_logins[name] for name in partners if shell_passwords[name] is None}
+    distinct_passwords = {auth.password for auth in manual_logins}
     if len(distinct_passwords) > 1:  # one variable cannot hold several passwords
         return {"hint": "set masterauth on each node to the password of the other nodes in its shard"}
     preparation = ""
-    if sourceless_logins:
-        has_named_user = bool(user) or any(auth.username for auth in sourceless_logins)
+    if manual_logins:
+        has_named_user = bool(user) or any(auth.username for auth in manual_logins)
         of_user = f" of the user {username}" if has_named_user else ""
         preparation = f"set the environment variable {_AUTH_VARIABLE} to the password{of_user}, "
     settings = []  # pairs of CONFIG SET arguments and the node that needs them
     if user:
         for name in partners:
             settings.append((f"masteruser {quote(user)}", name))
-    for name, expression in expressions.items():
-        settings.append((f"masterauth {expression or _PASSWORD_FROM_VARIABLE}", name))
+    for name, shell_password in shell_passwords.items():
+        settings.append((f"masterauth {shell_password or _PASSWORD_FROM_VARIABLE}", name))
     # If a node requires a password but has no `auth` in the topology, the user typed the password. The
     # commands must then ask for it too.
     without_login = (name for name in partners if name not in own_logins)
@@ -113,7 +113,10 @@ def _login_remedy(partners: _Pairs, views: Views, nodes: Iterable[Node], user: s
 
 
 def _shell_password(auth: Auth, user: str) -> str | None:
-    """Return the shell expression for the password of `user`, if the topology says where it is."""
+    """Return the shell expression that reads the password of `user` from the variable or file in `auth`.
+
+    Returns None if `auth` names neither, or is the login of another user.
+    """
     username = auth.username or "default"
     return password_in_shell(auth) if username == user else None
 

@@ -67,8 +67,8 @@ def is_full(view: View) -> bool:
     used, limit = memory_and_limit(view)
     if not used or not limit:
         return False
-    # If the node has rejected writes before, treat it as full slightly below its limit too. Once a rejected
-    # client disconnects and its buffers are freed, a full node is just below its limit.
+    # A full node drops just below its limit when a rejected client disconnects and its buffers are freed. So
+    # a node that has rejected writes before has room only if it is a margin below its limit.
     margin = write_margin(view) if "errorstat_OOM" in view.info else 0
     has_room = used <= limit - margin
     if has_room or not view.me.slots:

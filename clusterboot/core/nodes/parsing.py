@@ -26,9 +26,11 @@ _PING_PONG = re.compile(
     r"(?P<pong_received>\d{1,15}) ",
     re.ASCII | re.MULTILINE,
 )
+# Max lines in one CLUSTER NODES reply.
 _MAX_LINES = 20_000
 # Milliseconds allowed for a pong: a node that is busy with a slow command answers late.
 _MAX_PONG_MS = 2000
+# A `LineCache` is emptied once it has more lines than this.
 _MAX_CACHED_LINES = 100_000
 # The fields of INFO that clusterboot uses.
 _INFO_FIELDS = {
@@ -142,7 +144,7 @@ def with_unlinked(peers: tuple[Peer, ...], links: Iterable[object]) -> tuple[Pee
 
 
 def link_states(links: Iterable[object]) -> Iterator[tuple[str, bool]]:
-    """Yield the peer ID of each of a node's links, and whether the link is established."""
+    """Yield the peer ID of each of a node's outbound links, and whether the link is established."""
     for link in parse_links(links, direction="to"):
         # An established link waits to read ("r"). One that is still connecting waits for no event.
         is_established = "r" in link.get("events", "")
@@ -163,8 +165,8 @@ def parse_links(links: Iterable[object], direction: str) -> Iterator[dict[str, s
 def with_silent(peers: tuple[Peer, ...], reply: str, cluster: Mapping[str, str]) -> tuple[Peer, ...]:
     """Return `peers`, and flag a peer as disconnected if it seems not to answer.
 
-    This is a guess, for callers that have no CLUSTER LINKS reply. It takes a few seconds to detect a node
-    that was dialed but never answered.
+    This is a guess, for callers that have no CLUSTER LINKS reply. A peer that was dialed but has never
+    answered is detected only after a few seconds.
 
     `reply` is the CLUSTER NODES reply that `peers` came from, and `cluster` has the CLUSTER INFO fields.
     """
@@ -226,7 +228,7 @@ def last_pong_times(reply: str, view: View) -> dict[str, float]:
 
 
 def with_disconnected(peers: tuple[Peer, ...], lost: Collection[str]) -> tuple[Peer, ...]:
-    """Return `peers`, and flag a peer as disconnected if its ID is in `lost`."""
+    """Return `peers`, and flag a peer as disconnected if its ID is in `lost`, unless it is `myself`."""
     flagged = []
     for peer in peers:
         is_newly_lost = peer.connected and peer.id in lost

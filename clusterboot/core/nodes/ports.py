@@ -15,7 +15,7 @@ from clusterboot.topology import Auth, Tls
 
 
 def peer_port(node: View, *, tls: bool) -> int:
-    """Return the port at which other nodes reach `node` with or without TLS.
+    """Return the port at which other nodes reach `node`: over TLS if `tls`, otherwise in plaintext.
 
     If CONFIG is refused, the fallback is `me.port` from CLUSTER NODES. That is the port for clients such as
     clusterboot. It is the TLS port if the client uses TLS. On Valkey 9.1, it is cluster-announce-client-port
@@ -27,7 +27,7 @@ def peer_port(node: View, *, tls: bool) -> int:
 
 
 def _listening_port(node: View, *, tls: bool) -> int:
-    """Return the port on which a node accepts clients with or without TLS; 0 if unknown."""
+    """Return the port on which a node listens for TLS clients if `tls`, else for others; 0 if unknown."""
     if tls:
         return to_int(node.config.get("tls-port", ""))
     return to_int(node.info.get("tcp_port", ""))
@@ -56,7 +56,7 @@ def bus_has_tls(node: View) -> bool:
 
 
 def default_bus_port(node: View, *, tls: bool) -> int:
-    """Return the bus port that a node opens if it starts with or without tls-cluster; 0 if unknown."""
+    """Return the bus port that a node opens if it starts with tls-cluster set to `tls`; 0 if unknown."""
     client_port = _listening_port(node, tls=tls)
     if not client_port:
         return 0
@@ -131,7 +131,8 @@ def may_dial(replica: View, line: Peer) -> bool:
     hosts are compared.
     """
     host, port = replica.sync_source
-    # The node in `line` does not answer, so assume that it has separate ports if the replica does.
+    # The node in `line` does not answer, so assume that it has separate ports if the replica does. To find
+    # the replica's own replication port, ask which port the replica would dial to reach itself.
     own_replication_port = dialed_port(caller=replica, node=replica, link="replication")
     has_separate_ports = replica.me.port != own_replication_port
     return host == line.ip and (port == line.port or has_separate_ports)

@@ -104,8 +104,8 @@ def shares_history(replica: View, primary: View) -> bool:
 def bytes_ahead(replica: View, primary: View) -> float:
     """Return how many replicated bytes a replica has that `primary` lacks; 0 or less if none.
 
-    Returns inf if the two nodes share no history, for example after one has restarted. Their offsets then
-    cannot be compared.
+    Returns 0 if the replica has no keys. Otherwise, returns inf if the two nodes share no history, for
+    example after one has restarted. Their offsets then cannot be compared.
     """
     if not replica.key_count:
         return 0

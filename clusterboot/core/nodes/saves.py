@@ -50,8 +50,9 @@ def describe_save(name: str, persistence: Mapping[str, str]) -> str:
 def save_progress(node: View, persistence: Mapping[str, str]) -> list[int]:
     """Return numbers that rise while a node's save or AOF rewrite is healthy, and stop if it is stuck.
 
-    The numbers are the keys saved and the seconds elapsed. Servers update the key count only every 1,024 keys
-    (rdbSaveDb), so it stands still while big keys are saved. That is why the elapsed time is progress too.
+    There are four numbers: the keys saved and the seconds elapsed for a save, then the same for a rewrite.
+    Elapsed time counts as progress because the key count stands still while big keys are saved: servers
+    update that count only every 1,024 keys (rdbSaveDb).
 
     The keys are capped at the node's key count. The seconds are capped at the time that a slow disk would
     need. Both caps come from `node`, which is an earlier view. Otherwise, each periodic save of a growing

@@ -40,6 +40,8 @@ def high_timeout(node_count: int) -> int:
 
 def raised_timeout(timeout: int, answer_seconds: float) -> int | None:
     """Return a higher timeout if the nodes' replies are too slow for `timeout`, otherwise None."""
+    # A node drops a link after half its timeout without a pong. But a reply that is fast enough for the
+    # shortest handshake never counts as too slow.
     half_timeout_seconds = timeout / 2 / 1000
     if answer_seconds > max(half_timeout_seconds, _MIN_HANDSHAKE_SECONDS):
         return _clamp_with_suffix(4 * timeout)
@@ -63,6 +65,9 @@ def _clamp_with_suffix(timeout: int) -> int:
 
 
 def relaxed_timeout(timeout: int) -> int:
-    """Return four times `timeout` (in ms), for nodes that are too busy for `timeout`."""
+    """Return four times a low `timeout`, for nodes that are too busy for it.
+
+    Unlike the result of `raised_timeout`, this one is not clamped to the range of a high timeout.
+    """
     without_suffix = timeout - timeout % 100  # the suffix is the last two digits
     return 4 * without_suffix + TIMEOUT_SUFFIX

@@ -65,6 +65,7 @@ _READS_EXTENSIONS_SINCE = (7, 0)
 _SENDS_SECRET_SINCE = (7, 9)  # Redis
 _READS_CLIENT_ADDRESS_SINCE = (8, 0)  # Valkey
 
+# The names of a replica and of its primary.
 _Pair = tuple[str, str]
 
 _HINT_PLANNED = (
@@ -73,6 +74,7 @@ _HINT_PLANNED = (
 )
 _HINT_NOT_MET = "upgrade one of them, or put them in separate clusters"
 _HINT_MEMBERS = "remove the nodes of one version soon: list them under 'retire' and run 'up --rebalance'"
+# A template: callers replace "{}" with the names of the replicas.
 _HINT_RUNNING = (
     "upgrade {}, or add newer nodes and list the old ones under 'retire' ('up --rebalance'). If the "
     f"nodes have no data yet, run '{DOWN} --reset --yes' and then "
@@ -157,7 +159,8 @@ def bus_incompatibility(reader: View, sender: View) -> str:
 def bus_version_problems(views: Views, *, members: bool = False) -> Iterator[Problem]:
     """Yield a problem if two of the versions cannot share a cluster, whatever their roles.
 
-    Yields a refusal if two such nodes are about to meet. With `members`, yields a warning if they have met.
+    By default, this checks the nodes that have yet to meet, and yields a refusal. With `members`, it checks
+    the nodes that have already met instead, and yields a warning.
     """
     servers = {view.id: view for view in views.values()}  # a server may be listed twice
     by_version = group_pairs((_release(view), view) for view in servers.values())
@@ -271,7 +274,7 @@ def version_problem(replica: View, primary: View | None) -> Problem | None:
     if primary is None or can_replicate(primary, replica):
         return None
     if can_replicate_for_now(primary, replica) and replica.info.get("master_sync_in_progress") == "1":
-        return None
+        return None  # the running sync may still succeed, in the common format
     name = replica.name
     peer = primary.name
     hint = _HINT_RUNNING.format(name)

@@ -15,8 +15,10 @@ from clusterboot.base.slots import Slots, union
 # A peer with any of these flags is not `healthy`.
 UNHEALTHY_FLAGS = frozenset({"handshake", "noaddr", "fail", "fail?"})
 
+# The first versions that hide keys (Redis only), or delete keys, in slots that they do not own.
 _HIDES_KEYS_SINCE = (8, 4)
 _DELETES_KEYS_SINCE = {"redis": (8, 4), "valkey": (8, 0)}
+# The name and version in a "module:" line of INFO.
 _MODULE = re.compile(r"name=([^,]+),ver=(\d+)")
 _BUILT_IN_MODULES = frozenset({"lua", "vectorset"})
 

@@ -63,7 +63,7 @@ def _sync_source_name(replica: View, views: Views) -> str | None:
 def kept_running(primary: View, replica: View) -> bool:
     """Return whether a primary has kept its data since its replica lost contact with it."""
     link_down = link_down_seconds(replica)
-    # These times are whole seconds, so the primary must have been up for more than one second longer.
+    # Both comparisons require a lead of more than one second, because the times are whole seconds.
     if link_down is None:  # the replica has restarted, so its replication ID may be new
         return primary.uptime > replica.uptime + 1
     return history.shares_history(replica, primary) and primary.uptime > link_down + 1
@@ -116,13 +116,13 @@ def is_contained_in(replica: View, source: View) -> bool:
         return True
     # The offset at which each node switched from its second replication ID to its current ID. The offset is 0
     # if the node has no second ID.
-    replica_offset = to_int(replica.info.get("second_repl_offset", ""))
-    source_offset = to_int(source.info.get("second_repl_offset", ""))
+    replica_switched_at = to_int(replica.info.get("second_repl_offset", ""))
+    source_switched_at = to_int(source.info.get("second_repl_offset", ""))
     # The only other proof: both nodes restarted from RDB files with the same history, the replica's file was
     # not the newer one, and the replica has not changed since.
     same_origin = replica.info.get("master_replid2") == source.info.get("master_replid2")
-    loaded_older_file = same_origin and 0 < replica_offset <= source_offset
-    if not loaded_older_file or history.has_replicated(replica):
+    loaded_same_or_older_file = same_origin and 0 < replica_switched_at <= source_switched_at
+    if not loaded_same_or_older_file or history.has_replicated(replica):
         return False
     return is_unchanged_since_load(replica)
 
@@ -140,6 +140,7 @@ def may_be_newer(replica: View, source: View) -> bool:
         return True
     if source.info.get("aof_enabled") == "0" and not kept_running(source, replica):
         return True  # the source has restarted without an AOF
+    # `is_contained_in` was false above, so a replica that shares a history with the source is ahead of it.
     common_history = bytes_ahead(replica, source) != inf  # inf means that they share no history
     started_recently = replica.uptime < 2 * replica.node_timeout
     return common_history and started_recently

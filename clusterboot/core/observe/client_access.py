@@ -24,6 +24,8 @@ from clusterboot.wire.tls import certificates_in_file, read_certificate, unverif
 _PROBE_SECONDS = 1.5
 # Max concurrent probes. Their sockets must fit within the open files that `wire/open_files` reserves.
 _MAX_PROBES = 64
+
+# Each node's certificate chain, by name. A chain starts with the node's own certificate.
 Chains = Mapping[str, Sequence[Certificate]]
 
 
@@ -62,6 +64,7 @@ async def _address_warnings(fleet: Asker, topology: Topology, views: Views, chai
         if tls.verify and not tls.server_name:  # only then are the names in a certificate checked
             verified_certificates = {name: chain[0] for name, chain in chains.items() if chain}
         tls_warnings += addresses.tls_address_warnings(redirects, verified_certificates)
+        # `tls_address_warnings` has covered the redirects to plaintext ports.
         redirects = [redirect for redirect in redirects if not redirect.is_plaintext]
     reachable = await _reachable(list(addresses.addresses_to_probe(redirects)))
     dialed = {redirect.node.name: redirect.reached for redirect in redirects if redirect.is_suspect}
@@ -70,7 +73,10 @@ async def _address_warnings(fleet: Asker, topology: Topology, views: Views, chai
 
 
 async def _reached_directly(fleet: Asker, dialed: Mapping[str, Endpoint]) -> set[str]:
-    """Return the nodes whose end of the connection (laddr) has the address that clusterboot has `dialed`."""
+    """Return the nodes that clusterboot reaches without NAT or a tunnel.
+
+    Such a node reports the `dialed` address as its own end of the connection (laddr).
+    """
     replies, _away = await ask_all(dialed, lambda name: fleet.ask(name, ("CLIENT", "INFO")))
     direct = set()
     for name, [client_info] in replies.items():
