@@ -75,7 +75,8 @@ async def reset(
             with deadline.extended(2 * AWAY_CHECK_SECONDS):  # time to name the nodes that did not answer
                 look = await look_at(fleet, names, until=deadline.end + AWAY_CHECK_SECONDS)
                 other_run = await find_other_run(fleet, look.views)
-            if other_run is None:  # an active run would still be using the lowered settings
+            # Have `boost` also revert settings that another run left lowered, unless a run is still active.
+            if other_run is None:
                 boost.adopt_lowered(look.views)
             # Unlike `look.views`, this raises NodeFailed if a node is away.
             views = look.all_views
@@ -146,8 +147,10 @@ def _nodes_of_empty_groups(views: Views) -> list[str]:
 
 
 def _has_keys_refusal(node: str, keys: int, safe_to_reset: Sequence[str]) -> Problem:
-    hint = "if you still need these keys, do not reset the nodes. A reset needs --flush, which deletes "
-    hint += "the keys permanently"
+    hint = (
+        "if you still need these keys, do not reset the nodes. "
+        "A reset needs --flush, which deletes the keys permanently"
+    )
     if safe_to_reset:
         hint += f". To reset only the other nodes, run CLUSTER RESET HARD on {join_words(safe_to_reset)}"
     return Problem("has-keys", f"{node} holds {count_of(keys, 'key')}.", node, hint=hint, exit=Exit.REFUSED)
@@ -201,6 +204,7 @@ async def _send_resets(fleet: Asker, views: Iterable[View], flushes: Mapping[str
 def _flush_commands(disk: Persistence) -> list[Command]:
     """Return the commands that delete a node's functions and empty its files. A reset does neither."""
     if disk.view.key_count:
+        # This FLUSHALL is for the files. `_reset_commands` also has one, but only for primaries.
         return [FLUSH_FUNCTIONS, ("FLUSHALL",), (SAVE,)]
     after_reset = [(command,) for command in disk.commands_after_reset]
     return [FLUSH_FUNCTIONS, *after_reset]
@@ -211,7 +215,8 @@ async def _ensure_flushed(fleet: Asker, disk: Persistence) -> Iterable[Problem]:
     if not disk.view.key_count and disk.was_flushed:
         reason = "it was empty already, so its dump.rdb was kept as a possible last copy"
         return [outdated_disk_warning(disk, reason, fleet.tls)]
-    # A node with keys has received a FLUSHALL. FLUSHALL also saves, if the node has save points.
+    # A node with keys has received a FLUSHALL. That is enough if the node has an AOF, which records the
+    # command, or if it has save points, which make FLUSHALL save.
     saved_by_flush = disk.view.key_count > 0 and bool(disk.config.get("save"))
     commands = () if disk.has_aof or saved_by_flush else disk.commands_after_reset
     return await persist(fleet, disk, commands)

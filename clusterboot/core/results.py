@@ -141,7 +141,7 @@ class UpResult(NamedTuple):
     `given_up` repeats the `warnings` that say which redundancy the run gives up.
 
     In a dry run, `planned_moves` is what would move, and `open_slots` counts the open slots that would be
-    finished first. A dry run for a mesh alone has `joined`, which counts the nodes that are already members.
+    finished first. With `mesh_only`, a dry run sets `joined` to the number of nodes that are already members.
     Any other dry run has a `forecast`.
     """
 
@@ -227,7 +227,7 @@ class StandaloneResult(NamedTuple):
     """
 
     topology: Topology
-    nodes: tuple[NodeRow]
+    nodes: tuple[NodeRow]  # exactly one row, for this server
     reasons: tuple[Problem, ...]
     warnings: tuple[Problem, ...] = ()
 
@@ -350,6 +350,7 @@ class LsResult(NamedTuple):
 
 SaveValue = Callable[[Mapping[str, object]], str]
 """Writes a value to a file and returns the path. Raises ClusterbootError on failure."""
+
 RecordAddedKeys = Callable[[str, Sequence[Mapping[str, object]]], str | None]
 """Appends keys to a node's list of added keys, given the node's ID.
 

@@ -100,8 +100,8 @@ def detach_step(replica: str, primary: str, views: Views) -> Detach:
     """Return the step that turns a replica into an empty primary, using the least disruptive command.
 
     Since Redis 7.2, nodes have shard IDs, and RESET SOFT keeps the former primary's shard ID. CLUSTER SHARDS
-    would then list one shard with two primaries, and show the slots of only one of them. So those versions
-    need RESET HARD.
+    would then list one shard with two primaries, and show the slots of only one of them. So RESET HARD is
+    needed if any node in the cluster may have such a version.
     """
     if views[replica].kind == "valkey" and views[replica].version >= (9, 1):
         return Detach(replica, primary, by="REPLICATE NO ONE")
@@ -315,6 +315,7 @@ def _needs_replicate(replica: View, planned_primary: View) -> bool:
     # Once the planned primary takes over, the replica follows it without a REPLICATE.
     will_follow = current_id == planned_primary.me.primary_id
     if is_attached or will_follow:
+        # The replica has the right primary, or soon will. A REPLICATE is needed only to update the address.
         return dials_old_address(replica, planned_primary)
     return True
 
@@ -332,6 +333,7 @@ def _meet_steps(topology: Topology, groups: Sequence[Sequence[str]], views: View
     if topology.strategy == "chain":
         # Each group's last node meets the next group's first node, in topology order.
         return tuple(meet(left[-1], right[0]) for left, right in pairwise(groups))
+    # A hub meets the first node of every other group. The hub must be in one of the largest groups.
     preferred = topology.hub or topology.nodes[0].name
     largest_size = max(len(members) for members in groups)
     largest_groups = [members for members in groups if len(members) == largest_size]
@@ -358,7 +360,7 @@ def _epoch_steps(target: Placement, views: Views | None) -> Iterable[SetEpoch]:
     views = views or Views()
     is_serving = any(view.state_ok and view.me.slots for view in views.values())
     used_epochs = {view.me.epoch for view in views.values()}
-    epoch_by_name = _outranking_epochs(views)
+    epoch_by_name = _outranking_epochs(views)  # these nodes own slots, so the loop below skips them
     replicas = [name for name, place in target.places.items() if place.role != "primary"]
     primaries = [name for name, place in target.places.items() if place.role == "primary"]
     epoch = 0
@@ -385,7 +387,8 @@ def _outranking_epochs(views: Views) -> dict[str, int]:
     """Return epochs above all existing ones for nodes that have keys, know no peers and have no epoch yet.
 
     Other nodes may still list a different owner for such a node's slots, for example a lost node. If that
-    owner had the higher epoch, the joining node would lose its slots and keys.
+    owner had the higher epoch, the joining node would lose its slots and keys. The result is empty unless at
+    least two nodes in `views` own slots.
     """
     owners = [name for name, view in views.items() if view.me.slots]
     if len(owners) < 2:

@@ -63,6 +63,7 @@ def with_start_advice(
     for name, problem in away.items():
         lines = views.lines_about(ids[name]).values()
         nodes.append(AwayNode(name, problem, id=ids[name], lines=lines))
+    # A standalone server is running, but counts as stopped, because it has to be restarted in cluster mode.
     stopped = [node for node in nodes if node.maybe_stopped or node.standalone]
     if not stopped:
         return dict(away)
@@ -154,7 +155,7 @@ def _consequence(node: AwayNode, views: Views) -> str:
     if replica := _likely_successor(primary, views):
         return f". Its replica {replica.name} has {count_of(replica.key_count, 'key')}"
     if node.replicas_at_risk(views):
-        return ""
+        return ""  # a replica still has keys, so neither text below applies
     if node.is_only_copy(views):
         return f", and it has no replica to serve its slots {primary.slots.summary}"
     adjective = "surviving" if node.down else "reachable"
@@ -186,6 +187,7 @@ def _next_remedy(nodes: Sequence[AwayNode], stopped: Sequence[AwayNode], views: 
 
     Returns None if `nodes` are former primaries and no other step has to come before theirs.
     """
+    # No hold is needed if all stopped nodes are replicas whose primaries have kept running.
     if all(node.is_outdated(views) and node.maybe_stopped for node in stopped):
         return _start_remedy(nodes, views, held=False)
     if wait_remedy := _await_failover_remedy(nodes, views):
@@ -224,7 +226,7 @@ def _await_failover_remedy(nodes: Sequence[AwayNode], views: Views) -> Remedy | 
         successors.append(successor)
     if not lost or not has_majority(views, gone=len(lost)):
         return None
-    failover_seconds = 2 * successors[0].node_timeout + 2
+    failover_seconds = 2 * successors[0].node_timeout + 2  # time to detect the failure and elect a replica
     pairs = zip(lost, successors, strict=True)
     if all(_is_past_waiting(primary, successor, failover_seconds, views) for primary, successor in pairs):
         return None
@@ -312,9 +314,10 @@ def _former_primary_remedy(
                 replicas.append(view.name)
     if replicas:
         lines = [line for node in nodes for line in node.lines]
-        if all("fail" in line.flags for line in lines):
+        if all("fail" in line.flags for line in lines):  # all peers flag the former primaries as failed
             return held_syncs.detach_remedy(replicas, views)
         return {"hint": f"leave it stopped while a replica still connects to its address, and {RERUN_STATUS}"}
+    # `start` appears in two steps: once with nodes.conf, and once after nodes.conf has been deleted.
     start = f"start {join_words(names)} with {inflect('its', names)} data"
     server_steps = join_steps(
         _copy_disk_step(nodes, copy_reason),

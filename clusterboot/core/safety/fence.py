@@ -26,9 +26,13 @@ def is_fenced(view: View) -> bool:
 def fenced_problem(names: Sequence[str], undo: str = "clusterboot migrate TOPOLOGY --undo") -> Problem:
     """Return the problem for fenced nodes. `undo` is the command line that lifts the fence."""
     message = f"{with_verb(names, 'refuses')} writes, because 'migrate' has fenced this source."
-    hint = "if the clients have switched, stop the source. Otherwise, the target may be incomplete, so lift "
-    hint += "the fence; writes to the target are not copied back:"
+    hint = (
+        "if the clients have switched, stop the source. "
+        "Otherwise, the target may be incomplete, so lift the fence; "
+        "writes to the target are not copied back:"
+    )
     # Only the operator can decide to lift the fence, so `undo` is not offered to scripts as a command.
     problem = refusal("source-fenced", message, names[0], hint=hint, extra_lines=(undo,), kind=Kind.FENCED)
-    # `status` reports the fence a second time, under the same code. Hide that duplicate.
+    # `status` reports the fence a second time, under the same code. Hide that duplicate. This problem stays
+    # visible, because a problem hides only less urgent ones.
     return problem._replace(hides=problem.hides | {problem.code})

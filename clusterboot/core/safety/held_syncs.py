@@ -66,7 +66,7 @@ def old_settings_note(views: Iterable[View]) -> str:
     for settings, names in names_by_settings.items():
         if not settings:
             continue
-        if len(names_by_settings) == 1:
+        if len(names_by_settings) == 1:  # all nodes have the same values, so omit the names
             notes.append(settings)
         else:
             notes.append(f"{settings} on {join_words(names)}")
@@ -190,8 +190,8 @@ def blocking_hold_problems(views: Views) -> Iterator[Problem]:
     """Yield urgent advice to release a hold, if the hold would block `up` and releasing it is safe."""
     has_lone_node = any(len(view.peers) == 1 for view in views.values())  # it lists only itself
     node_must_join = has_lone_node and len(views) > 1
-    replica_is_held_up = any(has_hold_delay(views[source]) for source in waiting_replicas(views))
-    if not (node_must_join or replica_is_held_up):
+    hold_delays_a_sync = any(has_hold_delay(views[source]) for source in waiting_replicas(views))
+    if not (node_must_join or hold_delays_a_sync):
         return
     for problem in hold_warnings(views):
         if problem.kind is Kind.RELEASES_HOLD and not views.fresh:
@@ -229,6 +229,8 @@ def _may_sync(replica: View, source: View) -> bool:
 
 def _has_missed_failover(view: View, views: Views) -> bool:
     """Whether a node with keys has yet to learn that another member owns its shard's slots."""
+    # `primary` is the shard's primary as this node lists it, which may be outdated. `other.me` is what a
+    # rival reports about itself. The rivals are the other primaries that this node knows.
     primary = view.line_for(view.me.primary_id or "")
     if primary is None:  # the node is a primary itself, or does not list its primary
         primary = view.me

@@ -95,7 +95,7 @@ def find_leaving(
     removal_refusals: list[Problem] = []
     warnings: list[Problem] = []
     answering = views.with_views(retiring)
-    backed_up = nodes_from_backups(answering)
+    restored_by_id = nodes_from_backups(answering)
     for entry in topology.retire:
         view_at_address = retiring.get(entry.name)
         node_id = entry.id or ""  # an entry that is only an address has no ID unless its server answers
@@ -112,23 +112,26 @@ def find_leaving(
                 continue
             if own_view.me.slots:
                 warnings.append(_other_cluster_warning(entry, views))
-        # The member itself did not answer. If a server did answer at its address, it may be a replacement.
+        # No member answered for this entry, so look the entry up in the other members' lines. If a server did
+        # answer at the entry's address, it may be a replacement.
         ip = addresses.get(entry.name) if view_at_address is None else view_at_address.ip
         lines_by_id = _lines_by_id(entry, members, ip)
         failure = away.get(entry.name)
         if not lines_by_id and failure is not None and _may_be_mistyped(failure, members):
             warnings.append(_unknown_entry_warning(entry))
         for lost_id, lines in lines_by_id.items():
+            # Several IDs may be listed at one address. Only the first is named after the entry.
             name_taken = any(leaver.name == entry.name for leaver in leavers)
             name = lost_id if name_taken else entry.name
             leavers.append(Leaver(name, id=lost_id, node=None, alive=False))
             given_up = lost_id in gone
             removal_refusals += _maybe_alive_refusals(entry, lost_id, lines, failure, given_up=given_up)
-            if lost_id not in backed_up:
+            if lost_id not in restored_by_id:  # otherwise, a node started from a backup can take its slots
                 refusals += _lost_slots_refusals(entry.name, lost_id, lines, answering)
     answering_leavers = {leaver.name for leaver in leavers if leaver.node}
     non_members = [name for name in retiring if name not in answering_leavers]
     empty = [name for name in non_members if _was_reset(retiring[name], views)]
+    # These servers could not be queried, although something is at their addresses.
     unusable = [name for name, problem in away.items() if problem.cause not in Cause.UNREACHABLE]
     occupied = [name for name in non_members + unusable if name not in empty]
     return Leaving(
@@ -233,14 +236,14 @@ def _address_line(entry: RetireEntry, views: Views) -> Peer | None:
     return next((line for line in lines if line.ip and line.port), None)
 
 
-def _leaver_from_view(entry: RetireEntry, view: View, views: Views) -> Leaver | None:
+def _leaver_from_view(entry: RetireEntry, view: View, members: Views) -> Leaver | None:
     """Return the retiring member that answered with `view`, or None if that server is not a member."""
-    lines = views.lines_about(view.id)
-    knows_a_member = any(peer.id in views.name_by_id for peer in view.peers)
+    lines = members.lines_about(view.id)
+    knows_a_member = any(peer.id in members.name_by_id for peer in view.peers)
     if not lines and not knows_a_member:
         return None
-    # A node always lists itself.
-    nodes_with_peers = [name for name, member in views.items() if len(member.peers) > 1]
+    # `known_to_all` ignores the nodes that list only themselves.
+    nodes_with_peers = [name for name, member in members.items() if len(member.peers) > 1]
     owns_slots = bool(view.me.slots) or any(line.slots for line in lines.values())
     known_to_all = bool(lines) and all(name in lines for name in nodes_with_peers)
     # A node that owns slots has their keys, so it stays a member until it is drained, even if other members
@@ -250,7 +253,7 @@ def _leaver_from_view(entry: RetireEntry, view: View, views: Views) -> Leaver | 
     if entry.node:
         node = entry.node._replace(name=entry.name)
     else:
-        listed = _address_line(entry, views)
+        listed = _address_line(entry, members)
         port = listed.port if listed else view.me.port
         node = Node(entry.name, host=view.ip, port=port)
     return Leaver(name=entry.name, id=view.id, node=node, alive=alive, replica=view.me.is_replica)
@@ -323,7 +326,7 @@ def _maybe_alive_refusals(
     if not unaware:
         return
     if failure is not None and failure.cause not in Cause.MAYBE_DEAD:
-        yield failure
+        yield failure  # the server is running, so report why it cannot be queried
     elif not given_up:
         message = (
             f"{entry.name} is listed under 'retire' and does not answer, but {with_verb(unaware, 'does')} "
@@ -376,7 +379,7 @@ def _lost_slots_refusals(name: str, node_id: str, lines: dict[str, Peer], views:
         steps += f"\n{FROM_BACKUP_STEP}"
     member = name if name == node_id else f"{name} (ID {node_id})"
     message = f"{member} is gone but still owns slots {slots.summary}. {keys_note}."
-    if replica:  # the operator only has to wait
+    if replica:  # the first case above, in which the operator only has to wait
         remedy["server_steps"] = None
         lasting = Lasting.TRANSIENT
     else:

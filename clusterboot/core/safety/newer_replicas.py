@@ -33,6 +33,7 @@ from clusterboot.core.nodes.waiting_replicas import (
 from clusterboot.core.safety import held_syncs
 from clusterboot.errors import Lasting, Problem, Remedy, Urgency, refusal
 
+# Unlike other refusals, these problems hide nothing.
 urgent_problem = partial(refusal, urgency=Urgency.KEYS_IN_DANGER, hides=frozenset())
 # With these problems, keys are lost if the operator just waits.
 key_loss_problem = partial(urgent_problem, lasting=Lasting.RISKS_KEYS)
@@ -59,6 +60,7 @@ class _Shard(NamedTuple):
         best = self.best
         if best.me.primary_id != source.id:
             return True  # the server at that address is not a member; its keys are merged when it joins
+        # The best replica must have the data of all other replicas at risk, as far as they were compared.
         if not all(view.difference is None or view.difference.covered_by_newest for view in self.at_risk):
             return False
         difference = best.difference or KeyDifference()
@@ -137,8 +139,10 @@ def _allow_reads_remedy(replicas: Sequence[View]) -> Remedy:
             return originals
         return {SERVE_STALE: "yes"}
 
-    hint = "allow stale reads, which clients also get, so that the keys can be compared. If you had turned "
-    hint += f"them off, do that again after the recovery. Run this, then {RERUN_STATUS}:"
+    hint = (
+        "allow stale reads, which clients also get, so that the keys can be compared. "
+        f"If you had turned them off, do that again after the recovery. Run this, then {RERUN_STATUS}:"
+    )
     commands = config_set_lines({view.name: settings_for(view) for view in replicas})
     return {"hint": hint, "commands": commands}
 
@@ -164,10 +168,10 @@ def _is_at_risk(replica: View, source: View) -> bool:
     has_extra_keys = bool(replica.shard_keys or replica.reassigned_keys)
     if difference is None or not source.key_count:
         return has_extra_keys
-    has_aof = source.info.get("aof_enabled") == "1"
-    if cluster_down and not is_own_primary and has_aof:
+    source_has_aof = source.info.get("aof_enabled") == "1"
+    if cluster_down and not is_own_primary and source_has_aof:
         return has_extra_keys
-    return True
+    return True  # the keys were compared, and the comparison did not show that the sync is lossless
 
 
 def _comparison_timed_out(replica: View) -> bool:
@@ -204,6 +208,7 @@ def _promote_best_remedy(shards: Sequence[_Shard]) -> Remedy:
     if unconnected_since_start:
         reason += " (you may have to merge keys later, because restarted servers lose their shared history)"
     advice = f"promote {join_words(names)}, because {reason}"
+    # `unheld` is empty, because `newer_replica_problems` advises a hold before it advises this promotion.
     return promote_remedy(names, unheld=[], advice=advice, older=may_undo_deletions)
 
 
