@@ -36,7 +36,7 @@ _OBSERVERS = 3
 # How many observers to query if a node has an unexpected address or keeps reconnecting.
 _MORE_OBSERVERS = 8
 _LINK_QUERIES: tuple[Command, ...] = (CLUSTER_LINKS, ("INFO", "server"))
-# Max seconds to poll while there is any doubt.
+# Max seconds to poll while there is any doubt. The final look at the suspects has the same limit.
 _SEARCH_SECONDS = 1.0
 # Max further seconds while a node keeps reconnecting.
 _LONG_SEARCH_SECONDS = 10.0
@@ -111,8 +111,8 @@ class _Search:
             return list(views)[:_OBSERVERS]
         witnesses = []
         for name, view in views.items():
-            own_lines = set(map(id, view.peers))
-            if own_lines & unexpected:
+            line_identities = set(map(id, view.peers))
+            if line_identities & unexpected:
                 witnesses.append(name)
         return self._with_more_observers(witnesses)
 
@@ -143,7 +143,9 @@ class _Search:
         return any(suspicions)
 
     async def suspects_clones_from_reconnects(self) -> bool:
-        """Return whether a node keeps reconnecting for no known reason; if so, ask more observers.
+        """If a node keeps reconnecting for no known reason, run `suspects_clones` with more observers.
+
+        Returns the result of that look, or False if there is no such node.
 
         If a node and its clone connect at the same instant, observers list only the address of the server
         that came second. The two servers' timers drift apart within seconds, and then both addresses appear.
@@ -196,25 +198,25 @@ class _Search:
         if not listed:
             return False
         other_addresses = set(listed) - self._own_addresses[line.id]
-        has_suspect_address = any(not self._is_ruled_out(at, line.id) for at in other_addresses)
+        has_suspect_address = any(self._may_have_id(at, line.id) for at in other_addresses)
         if linked_ids is None:
             return has_suspect_address
         if line.id not in linked_ids:
-            return not self._is_ruled_out(listed[-1], line.id)
-        # The observer has a stable link to this ID. But if the node has no link back to the observer, the
-        # observer may be linked to the node's clone.
+            return self._may_have_id(listed[-1], line.id)
+        # The observer has a stable link to this ID, but that link may lead to a clone. This is possible if
+        # the node has no healthy link back to the observer, or lists the observer at an unexpected address.
         observer_id = self._views[observer].id
         link_back = self._view_by_id[line.id].line_for(observer_id)
         if link_back is None or not link_back.healthy:
             return has_suspect_address
         return has_suspect_address and self._has_other_address(link_back)
 
-    def _is_ruled_out(self, at: Endpoint, id_: str) -> bool:
-        """Whether the address is known to have no cluster node, or a node with a different ID."""
+    def _may_have_id(self, at: Endpoint, id_: str) -> bool:
+        """Whether the server at an address has the ID `id_`, or is still unknown."""
         if at not in self._view_at:
-            return False
+            return True
         view = self._view_at[at]
-        return view is None or view.id != id_
+        return view is not None and view.id == id_
 
     def _query_if_new(self, at: Endpoint) -> None:
         """Start querying a new address in the background, unless `_MAX_ADDRESSES` is reached."""

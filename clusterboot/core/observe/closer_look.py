@@ -70,12 +70,12 @@ async def examine_closely(
 
 
 async def _check_cluster_merge(
-    fleet: Asker, topology: Topology, views: Views, ids: Mapping[str, str], *, until: float
+    fleet: Asker, topology: Topology, views: Views, away_ids: Mapping[str, str], *, until: float
 ) -> tuple[Problem, ...]:
     """Return a problem if unlisted members belong, or may belong, to another cluster.
 
     A member is unlisted if it is not in the topology.
-    `ids` maps the names of the nodes that are away to their IDs.
+    `away_ids` maps the names of the nodes that are away to their IDs.
     """
     auth = topology.nodes[0].auth
     # The IDs of the primaries that our nodes are about to sync from. Such a sync may replace a node's keys.
@@ -83,12 +83,14 @@ async def _check_cluster_merge(
     unlisted, silent = await _look_at_unlisted(fleet, views, sync_sources, auth, until)
     try:
         at_risk = await nodes_losing_keys(fleet, views, unlisted)
+        # The old primaries are needed only for the commands that separate the clusters. Those commands are
+        # advised only after the unlisted members' full syncs have been put on hold.
         if at_risk and not unheld_nodes(unlisted.values()):
             old_primaries = await home_shards(fleet, unlisted)
         else:
             old_primaries = {}
         merge_problems = rescue.merged_cluster_problems(
-            views, unlisted, at_risk, away=ids, auth=auth, tls=topology.tls, old_primaries=old_primaries
+            views, unlisted, at_risk, away=away_ids, auth=auth, tls=topology.tls, old_primaries=old_primaries
         )
         problems = tuple(merge_problems)
         if problems:
@@ -105,7 +107,7 @@ async def _check_cluster_merge(
 async def _look_at_unlisted(
     fleet: Asker, views: Views, sync_sources: Container[str | None], auth: Auth | None, until: float
 ) -> tuple[Views, dict[str, Problem]]:
-    """Query the members that are not in the topology.
+    """Query the members that are not in the topology, but no more than `SMALL_CLUSTER` of them.
 
     Returns the views of the members that answer. Also returns, by ID, why the other members do not.
     """
@@ -132,9 +134,9 @@ async def _look_at_unlisted(
         room = SMALL_CLUSTER - len(asked)
         batch = {line.address: line for line in related_first[:room]}
         asked |= batch.keys()
-        for name, peer in batch.items():
-            fleet.add(Node(name, host=peer.ip, port=peer.port, auth=auth))
+        for address, line in batch.items():
+            fleet.add(Node(name=address, host=line.ip, port=line.port, auth=auth))
         look = await look_at(fleet, batch, until=until)
         unlisted = unlisted.with_views(look.views)
-        silent |= {batch[name].id: problem for name, problem in look.away.items()}
+        silent |= {batch[address].id: problem for address, problem in look.away.items()}
     return unlisted, silent

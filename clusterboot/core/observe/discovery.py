@@ -55,7 +55,7 @@ async def reach_members(
     answers: dict[str, tuple[Endpoint, View]] = {}
     problems: dict[str, Problem] = {}
     asked: set[Endpoint] = set()
-    while True:
+    while True:  # each pass tries one more address for every member that has not answered yet
         reached = [view for _, view in answers.values()]
         members = _known_members([*views, *reached])
         next_addresses: dict[str, Endpoint] = {}  # by member ID
@@ -73,6 +73,7 @@ async def reach_members(
         for name, address in address_by_name.items():
             fleet.add(Node(name, host=address.host, port=address.port))
         look = await look_at(fleet, address_by_name, until=until)
+        # Use the ID that each server reports, because a different member may answer at that address.
         for name, view in look.views.items():
             if view.id in members and view.id not in skipped:
                 answers.setdefault(view.id, (address_by_name[name], view))

@@ -55,8 +55,9 @@ INVESTIGATION_SECONDS = 1.0
 MAX_SAMPLE = 32
 # Max nodes that `find_away` checks.
 _MAX_AWAY_CHECKS = 500
-# A link is established within two ticks of the server's 100 ms cron, and a handshake within three.
-_LINK_SECONDS = 0.15
+# Seconds between two polls of a node's links or replication state. A link is established within two ticks of
+# the server's 100 ms cron, and a handshake within three.
+_POLL_SECONDS = 0.15
 # The INFO sections that count full syncs, rejected commands and errors since the server started.
 _COUNTER_QUERIES = (("INFO", "stats"), ask.COMMAND_STATS, ("INFO", "errorstats"))
 # Extra seconds after a run's deadline to find out which nodes do not answer.
@@ -155,7 +156,10 @@ def _nodes_of_failing_links(bus: BusView, findings: Findings) -> list[str]:
 async def _with_current_causes(
     fleet: Asker, findings: Findings, evidence: Evidence, seconds: float
 ) -> Findings:
-    """Return `findings` with one more cause for each node that has stopped answering since the look."""
+    """Return `findings` with one more cause for each node that has stopped answering since the look.
+
+    If a replica is silent because its syncs keep failing, that cause replaces the silence.
+    """
     views = findings.views
     silent = await find_away(fleet, findings.usable_views, seconds / 2)
     causes = [with_sync_crash_advice(problem, views) for problem in silent]
@@ -270,10 +274,10 @@ class _Investigation:
         numeric = [endpoint for endpoint in endpoints if is_ip_address(endpoint.host)]
         for endpoint in _sample(numeric):
             yield self._probe(endpoint)
-        unlinked = []
+        gap_ends = []
         for gap in gaps:
-            unlinked += [gap.node, gap.peer]
-        for name in _sample(unlinked):
+            gap_ends += [gap.node, gap.peer]
+        for name in _sample(gap_ends):
             yield self._wait_for_links(name)
         primaries = []
         replicas = [name for name in unsynced if name in self._views]
@@ -284,7 +288,7 @@ class _Investigation:
             yield self._watch_replica(replica, primary)
         for primary in _sample(primaries):
             yield self._watch_primary(primary)
-        yield self._find_forgotten(suspects[:MAX_SAMPLE])
+        yield self._check_for_forget(suspects[:MAX_SAMPLE])
 
     async def _probe(self, endpoint: Endpoint) -> None:
         self.evidence.ports[endpoint] = await probe_port(endpoint.host, endpoint.port, self.seconds * 0.8)
@@ -303,9 +307,10 @@ class _Investigation:
             awaited = [gap for gap in gaps if self.evidence.ports.get(gap.address, "open") == "open"]
             return any((gap.node, gap.peer) not in self.evidence.healed for gap in awaited)
 
-        await poll_while(lacks_links, self.seconds * 0.8, _LINK_SECONDS)
+        await poll_while(lacks_links, self.seconds * 0.8, _POLL_SECONDS)
 
     async def _read_links(self, name: str) -> None:
+        """Record a node's links and handshakes, and whether its bus uses TLS."""
         with suppress(NodeFailed, ValueError):
             queries = ask.CLUSTER_INFO, ask.CLUSTER_NODES, ask.CLUSTER_LINKS, ("CONFIG", "GET", "tls-cluster")
             info, nodes, links, tls = await self._fleet.ask(name, *queries)
@@ -316,14 +321,15 @@ class _Investigation:
             lines = parse_nodes(as_text(nodes))
             self.evidence.handshakes[name] |= handshake_addresses(lines)
 
+            # First, record which peers answer. If the node has rejected CLUSTER LINKS, that can be guessed.
             if isinstance(links, list):
                 lines = with_unlinked(lines, links)
-            elif self._views[name].just_restarted:  # and it has rejected CLUSTER LINKS, so guess instead
+            elif self._views[name].just_restarted:
                 lines = with_silent(lines, as_text(nodes), parse_fields(info))
             linked = {line.id for line in lines if line.healthy and line.id in self._name_by_id}
             self.evidence.healed.update((name, self._name_by_id[id_]) for id_ in linked)
 
-            # The state of each dialed address cannot be guessed, so record it only from CLUSTER LINKS.
+            # Second, record the state of each dialed address. Only CLUSTER LINKS shows that.
             if isinstance(links, list):
                 others = [line for line in lines if not line.myself]
                 endpoints = {line.id: self._bus.dialed_address(name, line) for line in others}
@@ -340,14 +346,14 @@ class _Investigation:
             queries = ("CONFIG", "GET", "masteruser"), ask.INFO_REPLICATION, ("INFO", "debug")
             asked_at = now()
             try:
-                user, *info = await self._fleet.ask(name, *queries)
+                user_reply, *info = await self._fleet.ask(name, *queries)
             except asyncio.CancelledError:  # the investigation is over
                 if now() - asked_at > _FROZEN_SECONDS:
                     self.evidence.frozen.add(name)
                 raise
             replication[name] = parse_fields(*info)
-            if isinstance(user, list) and len(user) == 2:  # the setting's name and value
-                self.evidence.masteruser[name] = str(user[1])
+            if isinstance(user_reply, list) and len(user_reply) == 2:  # the setting's name and value
+                self.evidence.masteruser[name] = str(user_reply[1])
             primary_fields = {}
             if primary is not None:
                 primary_fields = await self._read_fields(primary, ask.INFO_REPLICATION)
@@ -358,20 +364,23 @@ class _Investigation:
             return not (syncing or queued or is_linked)
 
         with suppress(NodeFailed):
-            await poll_while(is_idle, _RETRY_SECONDS, _LINK_SECONDS)
+            await poll_while(is_idle, _RETRY_SECONDS, _POLL_SECONDS)
 
     async def _watch_primary(self, name: str) -> None:
-        """Watch a primary to see how many syncs start, and whether it rejects its replicas' requests."""
+        """Watch a primary to see how many syncs start, and whether it rejects its replicas' requests.
+
+        This also records the primary's sync delay, and whether its last save has failed.
+        """
         with suppress(NodeFailed):
             until = now() + _RETRY_SECONDS
             queries = ("CONFIG", "GET", "repl-diskless-sync-delay"), ask.INFO_PERSISTENCE, *_COUNTER_QUERIES
-            delay, saves, *counters = await self._fleet.ask(name, *queries)
-            persistence = parse_fields(saves)
+            delay_reply, persistence_reply, *counters = await self._fleet.ask(name, *queries)
+            persistence = parse_fields(persistence_reply)
             if persistence.get("rdb_last_bgsave_status") == "err":
                 is_retrying = persistence.get("rdb_bgsave_in_progress") == "1"
                 self.evidence.failed_saves[name] = is_retrying
-            if isinstance(delay, list) and len(delay) == 2:  # the setting's name and value
-                self.evidence.sync_delay[name] = to_int(str(delay[1]))
+            if isinstance(delay_reply, list) and len(delay_reply) == 2:  # the setting's name and value
+                self.evidence.sync_delay[name] = to_int(str(delay_reply[1]))
             before = parse_fields(*counters)
             await self._watch_syncs(name, until)
             later = await self._read_fields(name, *_COUNTER_QUERIES)
@@ -382,7 +391,7 @@ class _Investigation:
             if _rejected_connections(later) > _rejected_connections(before):
                 self.evidence.rejecting.add(name)
             if _rejected_commands(later) > _rejected_commands(before):
-                may_run_config = isinstance(delay, list)  # the CONFIG GET above was accepted
+                may_run_config = isinstance(delay_reply, list)  # the CONFIG GET above was accepted
                 self.evidence.denied[name] = _new_login_error(before, later, may_run_config=may_run_config)
 
     async def _read_fields(self, name: str, *queries: Command) -> dict[str, str]:
@@ -410,7 +419,7 @@ class _Investigation:
                 return
             await asyncio.sleep(0.1)
 
-    async def _find_forgotten(self, names: Sequence[str]) -> None:
+    async def _check_for_forget(self, names: Sequence[str]) -> None:
         """Find the nodes that have run CLUSTER FORGET. If there are any, also record which peers vanish."""
         await asyncio.gather(*(self._read_command_stats(name) for name in names))
         if not self.evidence.ran_forget:

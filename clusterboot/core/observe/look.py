@@ -27,7 +27,7 @@ from clusterboot.wire.replies import Rejected, permission_problem, slow_reply_pr
 # Max CLUSTER NODES replies in flight. This limits memory use: a reply of 1,000 lines is 110 kB.
 MAX_FULL_REPLIES = 32
 # Max nodes that one look queries at the same time.
-_MAX_FIRST_REPLIES = 512
+_MAX_NODES_AT_ONCE = 512
 
 # The progress text for each cause in Cause.MAY_CLEAR.
 _WAIT_REASONS = {
@@ -45,13 +45,13 @@ _WAIT_REASONS = {
 # Min seconds before a node is retried.
 _MIN_RETRY_SECONDS = 0.25
 # Max retries per second across all nodes.
-_MAX_ASKS_PER_SECOND = 100
+_MAX_RETRIES_PER_SECOND = 100
 # Min seconds between progress updates.
 _PROGRESS_SECONDS = 1.0
 # The fraction of the time limit that is reserved for the last look.
 _LAST_LOOK_FRACTION = 0.2
 # Max seconds that are reserved for the last look.
-_MAX_LOOK_SECONDS = 5.0
+_MAX_LAST_LOOK_SECONDS = 5.0
 
 
 class Look(NamedTuple):
@@ -75,7 +75,7 @@ class Look(NamedTuple):
 def end_of_waiting(wait: float, until: float) -> float:
     """Return when to stop waiting: after `wait` seconds, or sooner so that a look can finish by `until`."""
     start = now()
-    reserved = min(_LAST_LOOK_FRACTION * (until - start), _MAX_LOOK_SECONDS)
+    reserved = min(_LAST_LOOK_FRACTION * (until - start), _MAX_LAST_LOOK_SECONDS)
     return min(start + wait, until - reserved)
 
 
@@ -104,7 +104,8 @@ async def look_at(
     wait_end = end_of_waiting(wait, inf if until is None else until)
     away: dict[str, Problem] = {}
     while True:
-        # Poll the nodes that answered earlier as well, because the wait may have lasted minutes.
+        # After a wait, poll not only the nodes that have come back, but also those that answered before.
+        # Their views may be minutes old.
         not_away = [name for name in names if name not in away]
         look = await _look_once(fleet, not_away, until)
         away |= look.away
@@ -137,10 +138,10 @@ async def _wait_for_any(
     Returns the problems of the nodes that are still away.
     """
     still_away = dict(away)
-    pause = max(_MIN_RETRY_SECONDS, len(still_away) / _MAX_ASKS_PER_SECOND)
+    pause = max(_MIN_RETRY_SECONDS, len(still_away) / _MAX_RETRIES_PER_SECOND)
 
     async def retry_node(name: str) -> None:
-        while name in still_away:
+        while True:
             await asyncio.sleep(pause)
             look = await look_at(fleet, [name])
             if not look.away:
@@ -175,14 +176,15 @@ def waiting_note(away: Mapping[str, Problem]) -> Note:
 
 
 async def _look_once(fleet: Asker, names: Iterable[str], until: float | None) -> Look:
-    first_gate = asyncio.Semaphore(_MAX_FIRST_REPLIES)
+    """Survey each node once, then add to the views the results of any follow-up queries."""
+    node_gate = asyncio.Semaphore(_MAX_NODES_AT_ONCE)
     full_gate = asyncio.Semaphore(MAX_FULL_REPLIES)
     start = now()
     seconds: dict[str, float] = {}
 
     async def fetch_view(name: str) -> View:
         try:
-            async with asyncio.timeout_at(until), first_gate:
+            async with asyncio.timeout_at(until), node_gate:
                 surveyed = await survey(fleet, name, full_gate)
             seconds[name] = now() - start
             return surveyed

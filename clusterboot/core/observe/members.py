@@ -43,13 +43,13 @@ async def find_members(
     """
     barred = frozenset(name for name, view in views.items() if is_barred(view))
     listed = topology._replace(barred=barred)
-    if not listed.retire:
+    if not listed.retire:  # no retiring members to add, so both topologies are the same
         return Members(listed=listed, topology=listed), views
-    nodes = [node for node in retiring_nodes(listed, views) if node.name not in away]
-    for node in nodes:
+    to_query = [node for node in retiring_nodes(listed, views) if node.name not in away]
+    for node in to_query:
         fleet.add(node)
-    look = await look_at(fleet, [node.name for node in nodes], until=until)
-    away_ips = {node.name: fleet.ip(node.name) for node in nodes if node.name in look.away}
+    look = await look_at(fleet, [node.name for node in to_query], until=until)
+    away_ips = {node.name: fleet.ip(node.name) for node in to_query if node.name in look.away}
     leaving = find_leaving(listed, views, retiring=look.views, addresses=away_ips, away=look.away, gone=gone)
     extended = leaving.extend(listed)
     all_away = frozenset(away).union(look.away)

@@ -21,8 +21,8 @@ _SLOW_LOG: Command = ("SLOWLOG", "GET", "5")
 _STAGGER_SECONDS = 0.001
 # Seconds between the samples of a node that seems slow.
 _POLL_SECONDS = 0.02
-# A node that seems slow is no longer sampled after this many seconds without a late reply.
-_SUSPECT_SECONDS = 1.5
+# Sampling of a node that seems slow stops once its replies have been on time for this many seconds.
+_ON_TIME_SECONDS = 1.5
 # Seconds between ticks. While clusterboot waits for a reply, a late tick shows that clusterboot has stalled.
 _TICK_SECONDS = 0.002
 # Min seconds for measuring, even if a silent node has used up the time limit.
@@ -47,6 +47,7 @@ async def time_nodes(fleet: Asker, topology: Topology, look: Look, until: float)
             log, log_seconds = await _time_command(fleet, name, _SLOW_LOG)
             _reply, seconds = await _time_command(fleet, name, _SAMPLE_COMMAND)
             slow_command = _has_slow_command(log, look.views[name])
+            # The slow log query is not a sample, so its time counts as part of the look.
             look_total = log_seconds + look_seconds.get(name, 0.0)
             timings[name] = Timing(
                 replies=(seconds,), look=look_total, slow_command=slow_command, zone=zones[name]
@@ -55,9 +56,9 @@ async def time_nodes(fleet: Asker, topology: Topology, look: Look, until: float)
     async def take_more_samples(name: str, late_seconds: float) -> None:
         last_late = now()
         with suppress(NodeFailed):
-            while now() - last_late < _SUSPECT_SECONDS:
+            while now() - last_late < _ON_TIME_SECONDS:
                 if timings[name].is_often_late(late_seconds):
-                    return
+                    return  # the samples so far already prove that the node is slow
                 await asyncio.sleep(_POLL_SECONDS)
                 _reply, seconds = await _time_command(fleet, name, _SAMPLE_COMMAND)
                 timing = timings[name]

@@ -32,6 +32,7 @@ LIST_TASKS: Command = ("CLUSTER", "MIGRATION", "STATUS", "ALL")
 _FINAL_TASK_STATES = frozenset({"completed", "canceled"})
 # The state of a task that has not started yet.
 TASK_NOT_STARTED = "none"
+# For a task, unlike for a job, this state is not final: the target retries the task.
 TASK_FAILED = "failed"
 # How many times a target may retry a task.
 MAX_TASK_RETRIES = 2
@@ -84,7 +85,7 @@ async def _list_jobs(fleet: Asker, view: View) -> list[Job]:
     if isinstance(reply, Rejected) and view.in_atomic_move:
         command_line = " ".join(command)
         raise Refused(slots_moving_refusal(view.name, f"'{command_line}' shows the details."))
-    return parse(view.name, reply)
+    return parse(view.name, reply)  # an error reply gives an empty list
 
 
 def parse_jobs(node: str, reply: Reply) -> list[Job]:

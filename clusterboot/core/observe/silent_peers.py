@@ -11,8 +11,10 @@ from clusterboot.core.nodes.views import View, Views
 from clusterboot.errors import NodeFailed
 from clusterboot.wire.ask import CLUSTER_NODES, Asker, as_text, now, poll_while
 
-# Max seconds for one reply, and the pause between two polls.
-_POLL_SECONDS = 0.3
+# Max seconds for one reply.
+_REPLY_SECONDS = 0.3
+# Seconds between two polls.
+_PAUSE_SECONDS = 0.3
 # Max seconds to poll. A node "owes a pong" if a peer has pinged it and the pong is overdue. Each node pings
 # one random peer a second, so a node that has just paused may not owe a pong yet. The polling starts after
 # clusterboot has given up on the paused node. With the default timeouts, that node is certain to owe a pong
@@ -26,7 +28,7 @@ async def disconnect_silent_peers(fleet: Asker, views: Views, silent: int, until
     The peers keep listing such a link as connected for up to cluster-node-timeout. `silent` is the number of
     nodes that did not answer clusterboot. This polls until each of those nodes has sent a pong or owes one.
     """
-    if now() + _POLL_SECONDS >= until:
+    if now() + _REPLY_SECONDS >= until:
         return views
     replies = dict.fromkeys(views, "")  # each node's latest CLUSTER NODES reply; empty until it answers
     # These three sets hold the IDs of nodes without a view. Every poll updates `lost` and `undecided`.
@@ -38,7 +40,7 @@ async def disconnect_silent_peers(fleet: Asker, views: Views, silent: int, until
 
     async def refresh_reply(name: str) -> None:
         with suppress(NodeFailed, TimeoutError):
-            async with asyncio.timeout(_POLL_SECONDS):
+            async with asyncio.timeout(_REPLY_SECONDS):
                 [reply] = await fleet.ask(name, CLUSTER_NODES)
                 replies[name] = as_text(reply)
 
@@ -60,11 +62,12 @@ async def disconnect_silent_peers(fleet: Asker, views: Views, silent: int, until
     def with_lost_peers(view: View) -> View:
         view = replace(view, peers=parsing.with_disconnected(view.peers, lost))
         last_pongs = parsing.last_pong_times(replies[view.name], view)
+        # Add the times of the newly lost peers, and keep the times that the view already has.
         return replace(view, last_heard={**last_pongs, **view.last_heard})
 
     # Leave half of the remaining time for the caller's other queries.
     available_seconds = (until - now()) / 2
-    last_poll_seconds = 2 * _POLL_SECONDS  # a pause and a reply
+    last_poll_seconds = _PAUSE_SECONDS + _REPLY_SECONDS
     seconds = min(_MAX_WAIT_SECONDS, available_seconds - last_poll_seconds)
-    await poll_while(poll, seconds, pause=_POLL_SECONDS)
+    await poll_while(poll, seconds, pause=_PAUSE_SECONDS)
     return Views({name: with_lost_peers(view) for name, view in views.items()})

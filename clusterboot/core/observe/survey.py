@@ -106,7 +106,8 @@ async def survey(fleet: Asker, name: str, gate: AbstractAsyncContextManager[obje
     async with gate:
         nodes, *other_replies = await fleet.ask(name, *queries)
     misconf = misconf_reply(other_replies[-1]) if sends_ping else ""
-    view = replace(view, config=_kept_config(other_replies), misconf=misconf)
+    config = _kept_config(other_replies)  # ignores the reply to PING
+    view = replace(view, config=config, misconf=misconf)
     view = with_peers(fleet, view, cluster, nodes)
     view = await with_verified_links(fleet, view, nodes)
     if _needs_history(view):
@@ -116,6 +117,7 @@ async def survey(fleet: Asker, name: str, gate: AbstractAsyncContextManager[obje
 
 
 def _needs_history(view: View) -> bool:
+    """Whether a node seems to have lost its AOF, was promoted, or has slots and lists a failed primary."""
     if started_without_aof(view) or was_promoted(view):
         return True
     if not view.me.slots:
@@ -162,7 +164,7 @@ async def _cluster_info_problem(fleet: Asker, name: str, info: Reply, refused: R
     if problem.cause is not Cause.CLUSTER_DISABLED:
         return problem
     fields, databases = parsing.parse_info(info)
-    view = View(name, ip="", peers=(), info=fields)
+    view = View(name, ip="", peers=(), info=fields)  # a partial view, since this is no cluster node
     if view.hides_info:
         return problem.as_server_step()
     # Check for the fence that `migrate` sets. The usual hint advises a restart, which would lift the fence.
@@ -170,6 +172,7 @@ async def _cluster_info_problem(fleet: Asker, name: str, info: Reply, refused: R
         [reply] = await fleet.ask(name, _MIN_REPLICAS)
         view = replace(view, config=parse_config(reply))
         if is_fenced(view):
+            # Report the fence instead, but keep the exit code for a server without cluster support.
             return fenced_problem([name])._replace(exit=problem.exit)
 
     other_databases = {number: keys for number, keys in sorted(databases.items()) if number != 0}
@@ -203,13 +206,13 @@ async def _cluster_info_problem(fleet: Asker, name: str, info: Reply, refused: R
 
 
 def _info_from_role(
-    name: str, refused: Rejected, role: Reply, dbsize: Reply
+    name: str, info_error: Rejected, role: Reply, dbsize: Reply
 ) -> tuple[dict[str, str], dict[int, int]]:
     """Return the main INFO fields and key count from ROLE and DBSIZE. Raises NodeFailed if those fail too."""
     if isinstance(dbsize, Rejected) and dbsize.startswith(("LOADING", "MASTERDOWN")):
         raise NodeFailed(explain_reply(dbsize, name))
     if isinstance(role, Rejected) or isinstance(dbsize, Rejected):
-        raise NodeFailed(explain_reply(refused, name))
+        raise NodeFailed(explain_reply(info_error, name))
     databases = {0: dbsize} if isinstance(dbsize, int) else {}
     return role_fields(role), databases
 

@@ -101,6 +101,7 @@ class Watch:
         self.away = look.away
 
     async def _read_sample(self) -> Look:
+        """Read a summary of every node, then read a sample in full, and adjust the next sample's size."""
         look = await look_with(self.views, self._read_summary)
         self.views = self.views.with_views(look.views)
         sample = self._next_sample(look.views)
@@ -148,16 +149,17 @@ class Watch:
         hold: the last sample was complete, the next sample covers all remaining nodes, and each remaining
         node may be complete.
         """
-        incomplete = self.views.keys() - self._complete
+        remaining = self.views.keys() - self._complete
         # The sample size grows only after a sample in which every node was complete (see `_read_sample`).
         last_sample_was_complete = self._sample_size > self._min_sample_size
-        if last_sample_was_complete and self._sample_size >= len(incomplete):
-            return all(self._may_be_complete(self.views[name]) for name in incomplete)
-        return not incomplete
+        if last_sample_was_complete and self._sample_size >= len(remaining):
+            return all(self._may_be_complete(self.views[name]) for name in remaining)
+        return not remaining
 
     async def _read_summary(self, name: str) -> View:
         view = self.views[name]
         queries = [ask.CLUSTER_INFO]
+        # A summary does not refresh `me`, so a node may be out of sync and still be listed as a primary.
         if view.me.is_replica or not view.in_sync:
             queries.append(_replication_query(view))
         cluster, *replication_replies = await self._fleet.ask(name, *queries, timeout=self.timeout)
