@@ -31,7 +31,7 @@ async def flush(fleet: Asker, names: Iterable[str]) -> None:
     flushed_slots, failed = await ask_all(names, flush_node)
     missed = ALL_SLOTS - union(flushed_slots.values())
     if not missed:
-        return
+        return  # all slots were flushed, so any node that failed does not matter
     if failed:
         raise NodeFailed(*failed.values())
     message = f"the keys of {missed.phrase} were not deleted, because no running node owns them."

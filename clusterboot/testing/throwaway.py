@@ -58,8 +58,9 @@ _USABLE_PORTS = range(1, 65536 - BUS_OFFSET)
 # These settings are not allowed, because clusterboot and the replicas could no longer log in.
 _AUTH_SETTINGS = (*LOGIN_SETTINGS, "masteruser", "aclfile")
 _ANNOUNCE_SETTINGS = ("cluster-announce-ip", "cluster-announce-hostname")
-# The number of retries per server. Another process can take a port between our check and the server's bind.
-_MAX_RETRIES = 5
+# Another process can take a port between our check and the server's bind. The server then retries on another
+# port. Each server adds this many retries to a budget that all servers share.
+_RETRIES_PER_SERVER = 5
 
 
 def new_topology(primaries: int, replicas: int) -> Topology:
@@ -198,7 +199,7 @@ class ThrowawayCluster:
     def _start_servers(self, ports: Sequence[int]) -> None:
         self._servers = [self._new_server(port) for port in ports]
         check_supported(self.binary, self._servers)
-        if self.first_port is not None:
+        if self.first_port is not None:  # otherwise, `free_ports` has already checked the ports
             check_ports(self._servers)
         if self.tls:
             hosts = [value for name, value in self.settings if name in _ANNOUNCE_SETTINGS and value]
@@ -260,7 +261,7 @@ class ThrowawayCluster:
         servers were started.
         """
         has_random_ports = self.first_port is None
-        retries_left = _MAX_RETRIES * len(self._servers) if has_random_ports else 0
+        retries_left = _RETRIES_PER_SERVER * len(self._servers) if has_random_ports else 0
 
         def check(server: Server) -> Server | None:
             """Return None if the server answers. Otherwise return the server, or its replacement."""
@@ -272,7 +273,8 @@ class ThrowawayCluster:
                     return None
             except NodeFailed as error:
                 retries_left -= 1
-                if error.problems[0].kind is not Kind.PORT_TAKEN or retries_left < 0:
+                may_retry = error.problems[0].kind is Kind.PORT_TAKEN and retries_left >= 0
+                if not may_retry:
                     raise
                 self._start_on_another_port(index)
             return self._servers[index]  # a new object if the server was restarted above
@@ -299,7 +301,7 @@ class ThrowawayCluster:
         """Form the cluster and return once it is Ready. Call `wait` first.
 
         `timeout` counts from when the servers started. `on_exchange` is called for each command to a node.
-        Raises the same errors as `up/up`.
+        Raises the same errors as `up`.
         """
         from clusterboot.core.up.up import UpRequest, up
         from clusterboot.wire.client import Fleet
@@ -309,8 +311,8 @@ class ThrowawayCluster:
         fleet = Fleet(topology, lambda node: credential, on_exchange=on_exchange)
         try:
             self._deadline.seconds = timeout
-            # `up` needs no helper process to revert lowered settings. If this process is killed, the
-            # guardian stops the servers anyway.
+            # The request has no `helper`, the process that would revert lowered settings if this process
+            # were killed. In that case, the guardian stops the servers anyway.
             request = UpRequest(
                 topology,
                 fleet,

@@ -29,7 +29,7 @@ EXAMPLES = "127.0.0.1:7001, 127.0.0.1:7001-7006 or redis-{0..5}.svc:6379"
 HOSTNAME = r"(?![0-9-]{1,11}(?![\w.-]))[\w.-]+"
 """Matches the hostname that a node announces, but not a port or a port range, as in a:1@2,7002."""
 
-MAX_LENGTH = 1000
+MAX_LENGTH = 1000  # the most characters in an address
 _PORTS = re.compile(r"([0-9]{1,5})(?:-([0-9]{1,5}))?")
 # A range of ports or bus ports in shell notation, such as {7001..7006}.
 _BRACED_PORTS = re.compile(r"(?<=[:@])\{([0-9]+)\.\.([0-9]+)\}(?=@|$)")
@@ -129,7 +129,7 @@ def parse(text: str) -> AddressPattern:
 def _split_bus_port(text: str) -> tuple[str, str]:
     """Split host:port@bus into the address and the bus port, which is empty if there is none."""
     if "@" not in text:
-        # Reject user:password@host even if its @ is a lookalike character: the fullwidth or small form.
+        # The text may still be user:password@host, with a lookalike for the @: its fullwidth or small form.
         if re.search(":.*[＠﹫]", text):
             raise LoginInAddressError("a host cannot contain '@'")
         return text, ""
@@ -239,7 +239,7 @@ def _split_host_port(address: str) -> tuple[str, str]:
         example = f"{address}:6379" if is_ipv4_or_hostname else EXAMPLES
         raise AddressError(f"{excerpt(address)} has no port; use host:port, as in {example}")
     if ":" in host:
-        if _parse_ipv6(address) or _parse_ipv6(host):
+        if _parse_ipv6(address) or _parse_ipv6(host):  # an IPv6 address alone, or followed by a port
             raise AddressError(f"{excerpt(address)} needs brackets around the IPv6 address, as in [::1]:7001")
         raise AddressError(f"{excerpt(address)} has more than one ':'; use host:port, as in {EXAMPLES}")
     return host, port
@@ -302,10 +302,10 @@ def check_host(host: str) -> str:
     """
     if _DIGITS_AND_DOTS.fullmatch(host):
         return _check_ipv4(host)
-    host_range = _HOST_RANGE.fullmatch(host)
+    ip_range = _HOST_RANGE.fullmatch(host)
     labels = host.removesuffix(".").split(".")
     is_hostname = len(host) <= 253 and all(map(_DNS_LABEL.fullmatch, labels))
-    if is_hostname and not host_range:  # a range such as 10.0.0.1-6 also has valid labels
+    if is_hostname and not ip_range:  # a range such as 10.0.0.1-6 also has valid labels
         return host
     # Only an IPv6 address can still be valid. The other checks below only choose the error message.
     if re.search("[@＠﹫]", host):  # '@', or its fullwidth or small form
@@ -315,8 +315,8 @@ def check_host(host: str) -> str:
             raise AddressError(message.format(excerpt(host)))
     if ":" in host:
         return _check_ipv6(host)
-    if host_range:
-        network, first, last = host_range.groups()
+    if ip_range:
+        network, first, last = ip_range.groups()
         suggestion = network + _braced_range(first, last)
         raise AddressError(f"{excerpt(host)} is not a valid host; for a range of hosts, use {suggestion}")
     if not host.isascii():

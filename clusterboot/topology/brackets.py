@@ -52,7 +52,7 @@ def bracket_typo(text: str, place: Span) -> Typo | None:
         return None  # this line may be a password whose key is on a line above
     # Ignore a comment, and anything that may be a password.
     safe_part, *_ignored = re.split(_AUTH_KEYWORD_OR_COMMENT, line[:MAX_LENGTH])
-    # Skip the values that end before the error.
+    # Skip the values that end before the error. Match positions count from 0, and `place.column` from 1.
     values = [value for value in re.finditer(_VALUE, safe_part) if value.end() >= place.column]
     if not values:
         return None
@@ -71,7 +71,7 @@ def bracket_typo(text: str, place: Span) -> Typo | None:
 
 
 def _is_under_other_key(before_value: str) -> bool:
-    """Return whether a value belongs to a key on its line other than 'nodes' and 'retire'."""
+    """Return whether a value has a key on its own line, and that key is neither 'nodes' nor 'retire'."""
     # The value belongs to the last key before it. Ignore the keys inside any mapping that is already closed.
     without_mappings = re.sub(_ONE_LINE_MAPPING, "", before_value)
     keys = re.findall(r"(\w+): ", without_mappings)
@@ -118,7 +118,7 @@ def _replacement(value: re.Match[str]) -> tuple[str, str] | None:
     if before.endswith(("host:", "port:")):
         old = _mapping_around(line, value.start())
         meant = _read_mapping(old)
-        before = line[: line.find(old)].rstrip()
+        before = line[: line.find(old)].rstrip()  # now the text before the whole mapping
     nodes, condition = rewrite_nodes(meant)
     if not nodes:
         return None

@@ -55,7 +55,7 @@ _YAML_KEYWORDS: dict[str, object] = {
     **dict.fromkeys((".nan", ".NaN", ".NAN"), float("nan")),
 }
 _Value = tuple[Any, Span]
-# The size given to an anchor if it is unknown or is still being read. A complete value has at least size 1.
+# The size of an undefined anchor, or of one whose value is still being read. Any other size is at least 1.
 _NO_SIZE = 0
 
 
@@ -210,6 +210,7 @@ class _Parser:
                 values[key] = value
                 span.keys[key] = key_span
                 span.items[key] = value_span
+        # Apply '<<' last, because the mapping's own keys take precedence wherever they appear.
         for source, source_span in to_merge:
             self._add_to_count(len(source), span)
             for key, value in source.items():

@@ -67,8 +67,8 @@ async def _heal(cluster: LocalCluster, _: Fault, deadline: Deadline) -> None:
             await fleet.ask(name, ("SCRIPT", "KILL"), ("FUNCTION", "KILL"))
     await ask_all(look.views, lambda name: fleet.ask(name, roles.UNPAUSE))
     for name in look.views:
-        # A running server's RDB file no longer counts as having all keys. A fault may have saved and paused
-        # the server, and the test may then have resumed it with a signal.
+        # Clear any record that a running server's RDB file has all keys. Such a record remains if a fault
+        # saved and paused the server, and the test then resumed it with a signal.
         servers[name].note_saved(None)
     views = look.views
     if paused or stopped or look.away:
@@ -80,8 +80,8 @@ async def _heal(cluster: LocalCluster, _: Fault, deadline: Deadline) -> None:
         await slots.close_open_slots(cluster, views)
         views = await cluster.settle()
     if not _is_ready(cluster.topology, views):
-        # Let `up` repair the rest. The test has changed the cluster with its own commands, or the process
-        # that applied an earlier fault was killed.
+        # Let `up` repair the rest. This is needed if the test has changed the cluster with its own commands,
+        # or if the process that applied an earlier fault was killed.
         cluster.changed = True
         cluster.waiting_for = "the cluster is not Ready"
         request = UpRequest(

@@ -30,6 +30,7 @@ from clusterboot.wire.replies import Reply
 
 # A server that does not answer within this many seconds counts as stuck.
 _ANSWER_SECONDS = 2.0
+# The time limit for one SAVE, and also for waiting until another save has finished.
 _SAVE_SECONDS = 30.0
 
 
@@ -67,14 +68,14 @@ async def _save_and_signal(cluster: LocalCluster, server: OwnServer, signum: int
     """Save a server's keys if it is running, then signal it. Raises NodeFailed if a kill would lose keys."""
     try:
         if server.state == "running":
-            server.note_saved(None)
+            server.note_saved(None)  # the server may have taken writes since any earlier save
             save_problem = None  # stays None if the server is stuck
             with _unless_stuck():
                 save_problem = await _save_keys(cluster, server)
             if save_problem and signum == signal.SIGKILL:
                 raise NodeFailed(save_problem)
     except BaseException:
-        await _unpause(cluster, [server.name])
+        await _unpause_writes(cluster, [server.name])
         raise
     cluster.changed = True
     server.signal(signum)
@@ -130,16 +131,17 @@ async def _send_save(cluster: LocalCluster, name: str) -> Reply:
     """Send SAVE, and repeat it for a limited time while another save is running. Return the last reply."""
     reply: Reply = None
 
-    async def save_is_turned_away() -> bool:
+    async def is_blocked_by_other_save() -> bool:
+        """Send SAVE once, and return whether the server rejected it because a save is running."""
         nonlocal reply
         [reply] = await cluster.fleet.ask(name, ("SAVE",), timeout=_SAVE_SECONDS)
         return "in progress" in str(reply)
 
-    await poll_while(save_is_turned_away, seconds=_SAVE_SECONDS, pause=POLL_SECONDS)
+    await poll_while(is_blocked_by_other_save, seconds=_SAVE_SECONDS, pause=POLL_SECONDS)
     return reply
 
 
-async def _unpause(cluster: LocalCluster, names: Collection[str]) -> None:
+async def _unpause_writes(cluster: LocalCluster, names: Collection[str]) -> None:
     await ask_all(names, lambda name: cluster.fleet.ask(name, UNPAUSE))
 
 
@@ -147,7 +149,7 @@ async def resume(cluster: LocalCluster, server: OwnServer) -> None:
     """Let a paused server continue, and return once it has rejoined."""
     if server.state == "stopped":
         raise impossible(f"{server.name} is stopped, so it cannot be resumed.", "restart it instead")
-    if server.saved_offset is not None:
+    if server.saved_offset is not None:  # only then may `revive` restart the server instead of resuming it
         look = await cluster.look()
         _check_shard(cluster, server, look.views)
     await revive(cluster, paused=[server])
@@ -245,6 +247,7 @@ async def _resume(cluster: LocalCluster, servers: Sequence[OwnServer]) -> list[O
         server.name: cluster.saved_line(server.name) for server in servers if server not in killed
     }
     try:
+        # No server counts as unsaved here, because a paused server still has its keys in memory.
         for names in shards.start_order(line_by_name, unsaved=()):
             for name in names:
                 server = cluster.servers[name]
@@ -258,7 +261,7 @@ async def _resume(cluster: LocalCluster, servers: Sequence[OwnServer]) -> list[O
         running = [server for server in servers if server.state == "running"]
         for server in running:
             server.note_saved(None)
-        await _unpause(cluster, [server.name for server in running])
+        await _unpause_writes(cluster, [server.name for server in running])
     return killed
 
 
@@ -314,9 +317,8 @@ async def _replace_if_needed(cluster: LocalCluster, server: OwnServer, views: Vi
     line = cluster.saved_line(server.name)
     if line is None or not line.slots or shards.was_replaced(views, line):
         return False
-    # Do not replace a saved primary that has half-moved slots, because only the primary knows of those slots.
-    # For other saved primaries, a takeover is quicker: a server that starts as a primary rejects commands for
-    # 2 s.
+    # Even a saved primary is normally replaced, because a server that starts as a primary rejects commands
+    # for 2 s. The exception is a saved primary with half-moved slots, because only it knows of those slots.
     if line.has_open_slots and server.saved_offset is not None:
         return False
     replica = shards.successor(views, line.id, server.saved_offset, has_files=server.has_keys_on_disk)
@@ -341,6 +343,7 @@ def _warn_of_unsaved_keys(cluster: LocalCluster, server: OwnServer, promoted: Vi
 
 
 def _unreplaced_reason(cluster: LocalCluster, server: OwnServer, views: Views) -> str | None:
+    """Return why the takeover from the stopped `server` is not complete yet, or None."""
     line = cluster.saved_line(server.name)
     followers = shards.replicas_of(views, line.id) if line else []
     if followers:

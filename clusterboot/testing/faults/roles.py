@@ -70,11 +70,12 @@ def _choose_replica(cluster: LocalCluster, views: Views, owner: str) -> View:
             raise impossible(f"{owner} has no running replica that could take over.")
         hint = "start the cluster with at least one replica per primary"
         raise impossible(f"{owner} has no replica that could take over.", hint)
-    if line.has_open_slots and not replicates_setslot(replicas[0]):
+    replica_with_most_data = replicas[0]
+    if line.has_open_slots and not replicates_setslot(replica_with_most_data):
         message = f"{owner} has a half-moved slot, which its replica does not know of, so keys could be lost."
         raise impossible(message)
     if is_owner_running:
-        return replicas[0]  # the one with the most data
+        return replica_with_most_data
     server = cluster.servers[owner]
     replica = shards.successor(views, line.id, server.saved_offset, has_files=server.has_keys_on_disk)
     if replica:
@@ -88,6 +89,7 @@ async def take_over(cluster: LocalCluster, replica: View) -> None:
     try:
         await ask_or_raise(cluster.fleet, replica.name, ("CLUSTER", "FAILOVER", "TAKEOVER"))
     except NodeFailed:
+        # The command fails on a node that has just been elected, so check the role before giving up.
         fields = await read_replication(cluster.fleet, replica.name)
         if fields.get("role") != "master":
             raise

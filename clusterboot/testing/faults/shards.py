@@ -68,8 +68,8 @@ def disagreement(views: Views) -> str | None:
             return f"{lister.name} still flags {subject.name} as failed"
         return f"{lister.name} has not heard from {subject.name}"
     for view in views.values():
-        primary = view.line_for(view.me.primary_id or "")  # None if the node is a primary itself
-        if primary and primary.is_replica:
+        followed = view.line_for(view.me.primary_id or "")  # None if the node is a primary itself
+        if followed and followed.is_replica:
             return f"{view.name} still follows a former primary"
     return None
 
@@ -154,7 +154,8 @@ def has_followed(replica: View) -> bool:
     was_never_up = down_seconds == "-1"
     if was_never_up or not down_seconds.isdigit():
         return False
-    # If the link was never up, Redis 6.2 reports the seconds since 1970 instead of -1.
+    # Also reject a downtime that exceeds the uptime. If the link was never up, Redis 6.2 reports the seconds
+    # since 1970 instead of -1.
     max_seconds_since_start = replica.uptime + 1  # the uptime is in whole seconds
     return to_int(down_seconds) <= max_seconds_since_start
 
@@ -180,6 +181,7 @@ def successor(views: Views, primary_id: str, saved_offset: int | None, *, has_fi
         if saved_offset is not None:
             is_latest = has_followed(replica) and replica.repl_offset >= saved_offset
         else:
+            # Keys of any age are the latest that exist if the primary would start empty.
             is_latest = has_followed(replica) or (replica.key_count > 0 and not has_files)
         if is_latest:
             return replica

@@ -49,9 +49,9 @@ async def half_move(cluster: LocalCluster, key: str, to: str | None) -> str:
         source=source,
         target=target,
         address=migrate_address(fleet, source, target),
-        pace=CopyPace(key_bytes={}, key_counts={}),
+        pace=CopyPace(key_bytes={}, key_counts={}),  # a single key needs no measurements
         state=state,
-        conflicts=_new_mover(cluster).conflicts,
+        conflicts=_new_mover(cluster).conflicts,  # the mover only supplies this handler, and moves nothing
     )
     await sender.send(database=0, listed={slot: [key]})
     raise_problems(state.stuck.values())
@@ -84,7 +84,8 @@ async def _plan_move(cluster: LocalCluster, slot: int, to: str | None) -> tuple[
     importers = [view for view in others if slot in dict(view.me.importing)]
     importer_ids = [view.id for view in importers]
     migrating_to_ids = [to_id for number, to_id in source.me.migrating if number == slot]
-    if importer_ids != migrating_to_ids:  # both are empty unless the slot is half moved
+    # Both lists are empty unless the slot is half moved. If it is, both must name the same target.
+    if importer_ids != migrating_to_ids:
         raise impossible(f"slot {slot} is half moved, and its source or target has failed over since.")
     if not others:
         hint = "start the cluster with at least two primaries"
