@@ -63,6 +63,7 @@ class Problems:
     def warn(self, code: str, message: str, span: Span, node: str | None, hint: str) -> None:
         """Add a warning about something that is valid, but probably a mistake."""
         location = Location(self._file, line=span.line, column=span.column)
+        # The exit status is that of success, because a warning does not make a run fail.
         problem = Problem(code, message, node=node, hint=hint, exit=Exit.DONE, location=location)
         self.warnings += (problem,)
 
@@ -73,9 +74,9 @@ class Problems:
         raise AssertionError("a problem was added")  # unreachable, but NoReturn needs it
 
     def is_full(self) -> bool:
-        """Return whether there are already `MAX_PROBLEMS` problems, and remember the answer.
+        """Return whether there are already `MAX_PROBLEMS` problems. Call this only with another one to add.
 
-        After this has returned True, `raise_if_any` adds a note that the file has more problems.
+        True counts as leaving that problem out, so `raise_if_any` then notes that the file has more problems.
         """
         self._overflowed = len(self._problems) >= MAX_PROBLEMS
         return self._overflowed

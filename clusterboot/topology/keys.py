@@ -31,7 +31,8 @@ class Spec(NamedTuple):
     `convert` checks anything that the schema cannot express, and returns the value to store. It raises
     ValueError for an invalid value. The error has a message only if `expected` is not enough.
 
-    If the value can be a mapping with fixed keys, `section` is the name of a section in `SECTIONS`.
+    If the value can be a mapping with fixed keys, `section` is the name of a section in `SECTIONS`. Such a
+    mapping is built by its section, and never reaches `convert`.
 
     If the value can be a list, or a mapping with free-form keys, `entry` is the requirement on each value
     inside. `entry_by_key` overrides `entry` for particular keys.
@@ -152,7 +153,7 @@ def _parse_slots(given: str | int | list[str | int]) -> Slots:
     text = ",".join(map(str, parts))
     slots = Slots.parse(text)
     if not slots:
-        raise ValueError
+        raise ValueError  # the only way to assign no slots is `none`
     return slots
 
 

@@ -35,14 +35,14 @@ def load(data: bytes | str, file: str) -> Topology:
         problem_lines = [location.line for location in locations if location.line]
         foreign_format = syntax.find_foreign_format(text, problem_lines, parsed=problems.is_yaml)
         if foreign_format:
-            # Report only the line from another format, not all the problems that it caused.
+            # Start a new `Problems`, to report only the foreign line and not the problems that it caused.
             message, span, hint = foreign_format
             Problems(file).fail("topology-syntax", message, span, hint)
         if problems.is_yaml:
             raise  # the explanations below apply only if the YAML parser failed
         repaired = syntax.add_missing_colons(text)
         if repaired != text:
-            # The repaired text still has the user's mistake, but as valid YAML it gets a better explanation.
+            # Load again to get a better error. The added colons fix only the YAML, not the user's mistake.
             return load(repaired, file)
         failed_at = error.problems[-1].location
         if failed_at is not None and failed_at.line and failed_at.column:

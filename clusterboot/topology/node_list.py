@@ -47,12 +47,16 @@ def expand(key: str, entries: Entries, span: Span, problems: Problems) -> list[N
             drafts.append(entry)
     for draft in drafts:
         if not draft.name:
-            if draft.host:
-                draft.name = str(Endpoint(draft.host, draft.port))
-            elif draft.id:
-                draft.name = draft.id
+            draft.name = _default_name(draft)
         draft.endpoint = endpoint_of(draft.host, draft.port)
     return drafts
+
+
+def _default_name(draft: NodeDraft) -> str:
+    """Return the address, or else the ID. The name stays empty for an invalid member that has neither."""
+    if draft.host:
+        return str(Endpoint(draft.host, draft.port))
+    return draft.id or ""
 
 
 def index_drafts(drafts: Iterable[NodeDraft]) -> Index:
@@ -88,9 +92,9 @@ def check_unique(drafts: list[NodeDraft], problems: Problems) -> Index:
         if first is not draft:
             message = f"the name {name} is used twice, first on line {first.span.line}"
             problems.add("topology-duplicate-name", message, place, node=draft.name)
-        node = _find_by_address(draft.name, index)
-        if node is not None and node is not draft:
-            message = f"the name {name} is the address of the node on line {node.span.line}"
+        node_at_address = _find_by_address(draft.name, index)  # a name may look like an address
+        if node_at_address is not None and node_at_address is not draft:
+            message = f"the name {name} is the address of the node on line {node_at_address.span.line}"
             problems.add("topology-duplicate-name", message, place, node=draft.name)
     return index
 
@@ -153,7 +157,8 @@ def _check_announced(drafts: list[NodeDraft], problems: Problems) -> None:
         for noun, port, key in addresses:
             endpoint = endpoint_of(public_host, port)
             first = seen.setdefault((noun, endpoint), draft)
-            if first.endpoint != draft.endpoint:  # a node that is listed twice is reported elsewhere
+            # Equal endpoints mean that `first` is this draft, or a duplicate that `check_unique` reports.
+            if first.endpoint != draft.endpoint:
                 address = excerpt(str(Endpoint(public_host, port)))
                 place = draft.span.at(key)
                 message = f"{excerpt(first.name)} already has the {noun} {address}; each node needs its own"
@@ -213,21 +218,21 @@ def _check_member_entry(member: NodeDraft, problems: Problems) -> bool:
     if not member.host and not member.id:
         problems.add("topology-missing-key", "this member needs 'host' and 'port', or 'id'", place)
         return False
-    for name in ("bus_port", "auth"):
-        if not member.host and name in place.keys:
-            message = f"'{name}' has no effect without a 'host' and 'port' to connect to"
-            problems.add("topology-no-effect", message, place.keys[name], hint=f"remove '{name}'")
+    for key in ("bus_port", "auth"):
+        if not member.host and key in place.keys:
+            message = f"'{key}' has no effect without a 'host' and 'port' to connect to"
+            problems.add("topology-no-effect", message, place.keys[key], hint=f"remove '{key}'")
     return True
 
 
-def _check_retiring(retiring: list[NodeDraft], drafts: list[NodeDraft], problems: Problems) -> None:
+def _check_retiring(retiring: list[NodeDraft], staying: list[NodeDraft], problems: Problems) -> None:
     """Find retiring members that are listed twice, or that have the address or name of a staying node."""
     with_address = [member for member in retiring if member.host]
     hint = "list each member once"
     _check_ids_listed_once(retiring, hint, problems)
     _check_listed_once(with_address, code="topology-retire", hint=hint, problems=problems)
-    _check_staying_addresses(with_address, drafts, problems)
-    _check_names(retiring, drafts, problems)
+    _check_staying_addresses(with_address, staying, problems)
+    _check_names(retiring, staying, problems)
 
 
 def _check_ids_listed_once(retiring: list[NodeDraft], hint: str, problems: Problems) -> None:
@@ -241,14 +246,14 @@ def _check_ids_listed_once(retiring: list[NodeDraft], hint: str, problems: Probl
             problems.add("topology-retire", message, member.span.at("id"), node=member.name, hint=hint)
 
 
-def _check_staying_addresses(retiring: list[NodeDraft], drafts: list[NodeDraft], problems: Problems) -> None:
+def _check_staying_addresses(retiring: list[NodeDraft], staying: list[NodeDraft], problems: Problems) -> None:
     """Find retiring members that have the listed or announced address of a staying node."""
     staying_by_endpoint: dict[Endpoint, NodeDraft] = {}
-    for node in drafts:
+    for node in staying:
         if node.announce:
             announced = endpoint_of(node.announce.host, node.announce.port or node.port)
             staying_by_endpoint[announced] = node
-    for node in drafts:  # a listed address takes precedence over an announced one
+    for node in staying:  # a listed address takes precedence over an announced one
         staying_by_endpoint[node.endpoint] = node
     conflicts = []
     for member in retiring:
@@ -261,12 +266,12 @@ def _check_staying_addresses(retiring: list[NodeDraft], drafts: list[NodeDraft],
         problems.add("topology-retire", message, member.span, node=member.name, peer=node.name, hint=hint)
 
 
-def _check_names(retiring: list[NodeDraft], drafts: list[NodeDraft], problems: Problems) -> None:
+def _check_names(retiring: list[NodeDraft], staying: list[NodeDraft], problems: Problems) -> None:
     """Find retiring members whose name is already in use.
 
     Names must be unique, because messages, passwords and connections all identify a node by its name.
     """
-    staying_index = index_drafts(drafts)
+    staying_index = index_drafts(staying)
     first_by_name: dict[str, NodeDraft] = {}
     for member in retiring:
         staying_node = find_draft(member.name, staying_index)

@@ -37,6 +37,7 @@ class Violation(NamedTuple):
     """A value that does not satisfy `spec`.
 
     For a missing or unknown key, `value` is MISSING or UNKNOWN, and `span` is the enclosing mapping's span.
+    An unknown key has no spec of its own, so its `spec` is that of the enclosing mapping too.
     """
 
     path: KeyPath
@@ -99,6 +100,7 @@ class _Reader:
         return INVALID
 
     def _read_section(self, spec: Spec, values: dict[str, Any], span: Span, path: KeyPath) -> Any:
+        """Read a mapping with fixed keys. Its object is built even if some of its values are INVALID."""
         assert spec.section is not None, "`read` has checked it"
         section = SECTIONS[spec.section]
         parsed = {}

@@ -115,9 +115,9 @@ def rewrite_hint(path: KeyPath, values: Any, span: Span) -> str | None:
 
 
 def _other_lists(values: Mapping[str, Any]) -> Any:
-    """Return the top-level lists that may contain nodes. Keep their keys only if all of the keys are roles.
+    """Return the top-level lists that may contain nodes, such as a list under 'servers'.
 
-    The nodes may be under a key such as 'servers', which is never a list in our format.
+    If all of their keys are roles, return a mapping from those keys to the lists. Otherwise drop the keys.
     """
     lists = {key: nodes for key, nodes in values.items() if isinstance(nodes, list)}
     lists.pop("retire", None)  # these members are not nodes
@@ -153,6 +153,7 @@ def _has_only_keys(value: Any) -> bool:
 
 
 def _valid_nodes(value: Any) -> list[str]:
+    """Return the text of each node in `value`, or an empty list if they are unclear, invalid or too many."""
     try:
         # Take one more than the limit, to see whether there are too many.
         nodes = list(islice(_format_nodes(value), _MAX_LINES + 1))
@@ -188,7 +189,7 @@ def _format_nodes(value: Any) -> Iterator[str]:
             fields = {"name": None, "host": host, "port": port, "bus_port": bus_port, **keys}
             text = format_mapping(fields)
             if "auth" in keys or not is_showable(text):
-                raise AddressError
+                raise AddressError  # the hint could reveal a password or contain control characters
             yield text
 
 
@@ -222,18 +223,18 @@ def _nodes_in(value: Any) -> Iterator[Entry]:
             yield address, {}
 
 
-def _nodes_in_mapping(values: Mapping[str, Any]) -> Iterator[Entry]:
+def _nodes_in_mapping(as_written: Mapping[str, Any]) -> Iterator[Entry]:
     """Yield the nodes in a mapping. It describes one node or one shard, or has a key for each node."""
-    keys = dict(translate_node_key(key, value) for key, value in values.items())
-    has_synonyms = len(keys) < len(values)  # two keys mean the same, such as 'hostname' and 'ip'
+    translated = dict(translate_node_key(key, value) for key, value in as_written.items())
+    has_synonyms = len(translated) < len(as_written)  # two keys mean the same, such as 'hostname' and 'ip'
     if has_synonyms:
         raise AddressError
-    if "host" in keys:
-        yield from _nodes_with_host(keys)
-    elif all(key in _ROLES for key in values):
-        yield from _nodes_by_role(values)
+    if "host" in translated:
+        yield from _nodes_with_host(translated)
+    elif all(key in _ROLES for key in as_written):
+        yield from _nodes_by_role(as_written)
     else:
-        yield from _nodes_by_key(keys)
+        yield from _nodes_by_key(translated)
 
 
 def _nodes_with_host(keys: dict[str, Any]) -> Iterator[Entry]:
@@ -271,7 +272,7 @@ def _nodes_by_key(keys: dict[str, Any]) -> Iterator[Entry]:
     others = [key for key in keys if key not in _NODE_KEYS]
     is_one_address = len(others) == 1 and re.search("[.:]", others[0])
     if node_keys and not is_one_address:
-        raise AddressError  # next to node keys, the only other key allowed is a single address
+        raise AddressError  # keys such as 'zone' need exactly one address key that they can apply to
     for key in others:
         yield from _nodes_in_item(key, keys[key], node_keys)
 

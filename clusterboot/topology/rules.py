@@ -92,11 +92,16 @@ def _check_roles(drafts: list[NodeDraft], find: FindNode, problems: Problems) ->
         elif draft.slots is not None and draft.role is None:
             draft.role = "primary"
     primary_of = _find_primaries(drafts, find, problems)
-    cyclic: set[NodeDraft] = set()
+    _resolve_replica_of(primary_of, problems)
+
+
+def _resolve_replica_of(primary_of: dict[NodeDraft, NodeDraft], problems: Problems) -> None:
+    """Mark the target of each `replica_of` as a primary. Report cycles, and targets that are replicas."""
+    cyclic: set[NodeDraft] = set()  # the nodes of the cycles that have already been reported
     for draft, primary in primary_of.items():
         if draft in cyclic:
             continue
-        draft.replica_of = primary.name
+        draft.replica_of = primary.name  # the file may have given its address instead
         cycle = _cycle_from(draft, primary_of)
         if not cycle and primary.role != "replica":
             primary.role = "primary"
@@ -176,6 +181,7 @@ def _check_unused_keys(drafts: list[NodeDraft], topology: Topology, problems: Pr
 
 
 def _check_hub(topology: Topology, span: Span, find: FindNode, problems: Problems) -> str | None:
+    """Check the key `hub`, and return the name of the node that it refers to, if any."""
     if topology.hub is None:
         return None
     place = span.at("plan", "hub")
@@ -210,6 +216,7 @@ def _check_counts(drafts: list[NodeDraft], topology: Topology, span: Span, probl
     rule = f"replicas: {topology.replicas} turns {count_of(total, 'node')} into {layout}"
     place = span.at("replicas")
     per_primary_hint = _per_primary_hint(replicas=topology.replicas, nodes=total)
+    # This hint is the fallback for when there is no `per_primary_hint`.
     hint = "remove 'replicas' so that every node that is not a replica becomes a primary"
     if primaries == 0:
         needed = 1 + topology.replicas
@@ -259,7 +266,7 @@ def _check_primaries(
     if topology.slots == "none":
         message = "'primaries' has no effect with slots: none, which assigns no slots"
         problems.add("topology-no-effect", message, place, hint="remove 'primaries', or set slots: auto")
-        return 0
+        return 0  # the caller does not use the number once there is a problem
     slotless = len([draft for draft in drafts if draft.slots == NO_SLOTS])
     roles = [draft.role for draft in drafts]
     explicit_replicas = roles.count("replica")
@@ -387,6 +394,7 @@ def _check_weights(drafts: list[NodeDraft], primaries: int, topology: Topology, 
     The check is skipped if clusterboot has yet to choose which nodes become primaries.
     """
     candidates = [draft for draft in drafts if draft.role != "replica"]
+    # There is a choice if only some of the candidates will become primaries.
     if topology.primaries:
         has_choice = primaries < len(candidates)
     else:
@@ -473,7 +481,7 @@ def _check_auth(span: Span, problems: Problems) -> None:
         places = [span.keys[key] for key in given]
         last = max(places, key=lambda place: (place.line, place.column))
         problems.add("topology-auth", f"'auth' has {join_words(given)}; only one of them is allowed", last)
-    place = span.at("password")
+    place = span.at("password")  # without that key, this is the mapping's span, whose `text` is None
     variable = re.fullmatch(r"\$(?:\{(\w+)[^{}]*\}|[A-Z_]+)", place.text or "")  # ${NAME} or $NAME
     if variable:
         message = "'password' looks like a variable, but variables are not expanded in a topology file"

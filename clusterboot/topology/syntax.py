@@ -134,7 +134,7 @@ def explain_error(error: yaml.YAMLError | ValueError, text: str) -> _Reason:
         return "this is not valid YAML", None, None
     mark = error.problem_mark
     opened = error.context_mark  # the start of the construct that the parser was reading
-    problem = error.problem or ""
+    problem = error.problem or ""  # the parser's message
     is_past_last_line = mark.line >= len(text.splitlines())
     mentions_end = "stream end" in problem or "end of stream" in problem
     at_end = is_past_last_line or mentions_end
@@ -190,8 +190,8 @@ def _explain_line(text: str, mark: yaml.Mark, opened: yaml.Mark | None, problem:
     for part, message, hint in _MESSAGES:
         if part in problem:
             return message, place, hint
-    without_quotes = re.sub(_QUOTED, "…", problem)
-    return f"this is not valid YAML: {without_quotes}", place, None
+    redacted = re.sub(_QUOTED, "…", problem)  # the parser's message may quote text from the file
+    return f"this is not valid YAML: {redacted}", place, None
 
 
 def _overindent_typo(text: str, line: int, column: int) -> Typo | None:
@@ -218,7 +218,7 @@ def add_missing_colons(text: str) -> str:
     """Add a colon after each address that has keys below it, so that YAML reads the entry as a mapping."""
     rows = text.splitlines(keepends=True)
     entry_above = None  # set if the previous line with content is only an address
-    index_above = 0
+    index_above = 0  # the index of that previous line in `rows`
     for index, row in enumerate(rows):
         if not has_content(row):
             continue
