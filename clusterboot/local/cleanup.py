@@ -78,7 +78,7 @@ class ProcessTree:
         self._known: set[int] = set()
 
     def running_pids(self) -> set[int]:
-        """Return the processes that are still running."""
+        """Return the PIDs of the running processes. The group's ID stands in for the group's members."""
         current_descendants = descendants(os.getpid(), self._excluded())
         if self._is_subreaper:
             return current_descendants
@@ -86,8 +86,7 @@ class ProcessTree:
         self._known = {pid for pid in self._known | current_descendants if _process_exists(pid)}
         running = set(self._known)
         if self._group != NO_GROUP and _group_exists(self._group):
-            # The members of the group may be unknown, so add the group's ID in their place.
-            running.add(self._group)
+            running.add(self._group)  # the PIDs of its members may be unknown
         return running
 
     def wait(self, deadline: float) -> bool:

@@ -78,7 +78,7 @@ def spawn(
     new_cluster = _new_cluster(topology, file)
     recorded = spawned.read_cluster(key) or new_cluster
     local_nodes = spawned.local_nodes(topology.nodes)
-    topology = _with_module_paths(topology, file)
+    topology = _resolve_modules(topology, file)
     has_tls = topology.tls is not None
     silent_nodes = [node for node in local_nodes if not any_server_answers(node.host, node.port, tls=has_tls)]
     warnings = spawn_plan.difference_warnings(topology, local_nodes, recorded.nodes, passwords)
@@ -89,7 +89,7 @@ def spawn(
     binary = find_server(topology.servers.command)
     with records.lock_record(key, wait=timeout) as record:
         # Read the record again, because another run may have changed it before we got the lock.
-        recorded = _cluster_in_use(key) or new_cluster
+        recorded = _reuse_or_discard_cluster(key) or new_cluster
         root = records.make_servers_directory(key)
         servers = []
         for node in silent_nodes:
@@ -105,6 +105,7 @@ def spawn(
         try:
             certificates = _prepare_tls(topology, root)
             check(servers_without_keys, restarted_empty)
+            # Keep the recorded nodes, but use the current name, file, machine and boot ID.
             cluster = new_cluster._replace(nodes=recorded.nodes, data_kept=data_kept)
             _start(plan, binary, deadline, record, cluster)
         except BaseException:
@@ -121,7 +122,8 @@ def spawn(
     )
 
 
-def _with_module_paths(topology: Topology, file: Path) -> Topology:
+def _resolve_modules(topology: Topology, file: Path) -> Topology:
+    """Return the topology with absolute paths for the modules that are given relative to `file`."""
     config = with_module_paths(topology.servers.config, [file.parent])
     servers = topology.servers._replace(config=config)
     return topology._replace(servers=servers)
@@ -156,8 +158,8 @@ def _new_cluster(topology: Topology, file: Path) -> SpawnedCluster:
     )
 
 
-def _cluster_in_use(key: str) -> SpawnedCluster | None:
-    """Return the recorded cluster if it is in use. Otherwise, remove its leftover directories."""
+def _reuse_or_discard_cluster(key: str) -> SpawnedCluster | None:
+    """Return the recorded cluster if it is in use. Otherwise, remove its directories and return None."""
     cluster = spawned.read_cluster(key)
     spawned.check_machine(key, cluster)
     if cluster is not None and cluster.in_use:
@@ -215,6 +217,7 @@ def _start(
 
     for server, mode in plan.items():
         prepare_restart(server.directory)
+        # Once the server runs again, the keys that a fault saved may no longer be the latest.
         (server.directory / SAVED_OFFSET).unlink(missing_ok=True)
         # A new server counts as killed too, because it has not saved any keys either.
         spawn_plan.link_saved_keys(binary, server, killed=mode != "saved")
@@ -231,14 +234,14 @@ def _undo_start(plan: Iterable[Server], record: Record, former: SpawnedCluster) 
     after all servers had answered.
     """
     endpoints = {server.endpoint for server in plan}
-    cluster = spawned.read_cluster(record.key)
-    if cluster is not None:
-        planned = [node for node in cluster.nodes if node.endpoint in endpoints]
+    current = spawned.read_cluster(record.key)
+    if current is not None:
+        planned = [node for node in current.nodes if node.endpoint in endpoints]
         if any(node.running for node in planned):
             return
     if former.nodes:
         record.write(spawned.encode(former))
-    else:
+    else:  # the failed start was creating a new cluster
         spawned.remove_data(record.key)
         record.delete()
 

@@ -18,7 +18,7 @@ The guardian reads these lines from the socket:
 It writes these lines back, each with two numbers. A negative STATUS is the signal that killed the process.
     started PORT PID    a server has started
     ended PORT STATUS   a server has exited
-    began PID GROUP     the command has started
+    began PID GROUP     the command has started; GROUP is 0 if it got a new process group
     failed ERRNO 0      the command cannot be executed
     over PID STATUS     the command has exited
 
@@ -85,7 +85,8 @@ def main(directory: str, server: str, control: int, inherited: Sequence[int]) ->
             os._exit(1)  # reached only after an error, because `Guardian.guard` exits on its own
     for fd in (control, *streams, *inherited):
         os.close(fd)
-    os.chdir("/")
+    os.chdir("/")  # do not keep the user's working directory busy
+    # This process only waits from here on, so it has time to remove the directories of earlier, killed runs.
     cleanup.remove_abandoned(os.path.dirname(directory))  # noqa: PTH120 (pathlib would double the startup time)
     _, status = os.waitpid(pid, 0)
     if status == 0:  # the guardian has cleaned up
@@ -117,7 +118,7 @@ class Guardian:
         self._control = control
         self._command_fds = command_fds
         self._signal_mask = signal.pthread_sigmask(signal.SIG_BLOCK, [])  # only reads the current mask
-        self._is_subreaper = cleanup.adopt_orphans()
+        self._is_subreaper = cleanup.adopt_orphans()  # a fork does not inherit this from `main`
         self._reader = SocketReader(control)
         self._input = io.BufferedReader(self._reader)
         self._server_pids: dict[int, int] = {}
@@ -177,7 +178,8 @@ class Guardian:
         """
         if self._command_tree is None:  # no command was ever started
             return
-        if self._command_pid == _NO_COMMAND:
+        has_command_exited = self._command_pid == _NO_COMMAND
+        if has_command_exited:
             all_exited = self._command_tree.wait(self._command_exited_at + LINGER_SECONDS)
             if all_exited:
                 return
@@ -236,10 +238,12 @@ class Guardian:
             self._reader.watch(self._requests_fd, self._restart_servers)
 
     def _restart_servers(self) -> None:
+        """Handle the "start PORT" lines in the FIFO. A request for a running server is ignored."""
+        # As in `guard`, keep `_reap` from collecting a new child before its PID is recorded.
         signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGCHLD])
         with suppress(OSError):
             words = os.read(self._requests_fd, _MAX_REQUEST_BYTES).split()
-            ports = (int(word) for word in words if word.isdigit())
+            ports = (int(word) for word in words if word.isdigit())  # "start" is the only verb, so skip it
             for port in ports:
                 if port not in self._server_pids:
                     self._restarted_ports.add(port)
@@ -318,7 +322,7 @@ class Guardian:
             self._is_subreaper, excluded=self._server_pids.values, group=command_group
         )
         self._send(f"began {pid} {group}")
-        os.chdir("/")
+        os.chdir("/")  # only the command needed the user's working directory
 
 
 class SocketReader(io.RawIOBase):

@@ -39,7 +39,7 @@ _CLOSE_SECONDS = 10.0
 
 
 class CommandNotStarted(ClusterbootError):
-    """The command cannot be started. `status` is the exit status for `run`."""
+    """The command cannot be started. `run` exits with `status`, instead of the usual `exit_status`."""
 
     exit_status = Exit.USAGE
     status = EXIT_NOT_EXECUTABLE
@@ -123,7 +123,7 @@ class GuardianClient:
             self._receive_until_closed(socket.MSG_DONTWAIT)
         except BlockingIOError:
             return  # there are no more lines for now, and the guardian's end is still open
-        raise _guardian_killed_error()
+        raise _guardian_killed_error()  # the call above returns only once the guardian's end is closed
 
     def _handle(self, verb: str, first: int, second: int) -> None:
         """Handle one line. The docstring of `guardian` says what the two numbers mean for each verb."""
@@ -311,7 +311,7 @@ def execute(
             raise _not_executable_error(command[0], reason)
         with suppress(BlockingIOError):
             for signum in os.read(wakeup_fd, 256):
-                # Do not forward a signal from the terminal to a started command, which has received it too.
+                # Once the command has started, it gets the terminal's signals directly, so skip them here.
                 from_terminal = signum in _TERMINAL_SIGNALS and _foreground_group() == os.getpgrp()
                 has_started = guardian.command_pid != 0
                 if from_terminal and has_started:

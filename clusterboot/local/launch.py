@@ -39,9 +39,9 @@ _LOG_LINE = re.compile(
     r"(?P<level>\S) )?"
     r"\s*(?P<text>.*)"
 )
-# Lines that never explain an exit: log levels below warning, advice on tuning the system, and a heading.
-_LOW_LEVELS = ("*", "-", ".")
-_NOISE = ("WARNING", "***")
+# A line never explains an exit if it has one of these levels, or if its text has one of these prefixes.
+_LOW_LEVELS = ("*", "-", ".")  # the levels below warning
+_NOISE = ("WARNING", "***")  # advice on tuning the system, and a heading
 # 6.2: "Could not create server TCP listening socket 127.0.0.1:7001: bind: Address already in use"
 # 7.0 and later: the same text after "Warning:", and also for the bus port
 _PORT_IN_USE = re.compile(r":(\d+): bind: Address already in use")
@@ -208,11 +208,11 @@ def start(binary: Binary, servers: Sequence[Server], *, timeout: float, record: 
 
 def relaunch(binary: Binary, server: Server, record: OnStart) -> subprocess.Popen[bytes]:
     """Restart a server with its existing config file, and do not wait for an answer. See also `start`."""
-    started = _launch(binary, server)
-    with suppress(BrokenPipeError), started.gate as gate:
-        record([started.process])
+    launched = _launch(binary, server)
+    with suppress(BrokenPipeError), launched.gate as gate:
+        record([launched.process])
         gate.write(b"\n")
-    return started.child
+    return launched.child
 
 
 def _launch(binary: Binary, server: Server) -> _StartedServer:

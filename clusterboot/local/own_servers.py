@@ -186,7 +186,7 @@ class OwnServer(ABC):
     def check_ports(self) -> None:
         """Raise NodeFailed if another process has taken one of its ports since it stopped."""
         try:
-            check_ports([self.server])
+            check_ports([self.server])  # the imported function, not this method
         except NodeFailed as error:
             hint = "free the port, then retry; a node cannot change its port"
             raise NodeFailed(*(problem.with_hint(hint) for problem in error.problems)) from None
@@ -224,6 +224,7 @@ class _GuardedServer(OwnServer):
         while self._is_listed_as_started() and time.monotonic() < deadline:
             time.sleep(_POLL_SECONDS)
         with _open_requests(self.directory.parent) as requests:
+            # Remove the old state, or `_exit_status` would take the previous exit for that of the new server.
             (self.directory / guardian.STATE).unlink(missing_ok=True)
             os.write(requests, f"start {self._node.port}\n".encode())
 
@@ -263,12 +264,12 @@ class _SpawnedServer(OwnServer):
         binary = Binary(self._recorded.binary) if is_binary_known else find_server(self._server_command)
         with records.lock_record(self._key, wait=_WAIT_SECONDS) as record:
             cluster = spawned.read_cluster(self._key)
-            if cluster is None:
+            if cluster is None:  # the record has been removed, for example by 'down'
                 raise _foreign_error([self.name])
 
             def write_record(processes: Sequence[process.Process | None]) -> None:
                 [started] = processes
-                if started is not None:
+                if started is not None:  # if the new process has already died, keep the old one on record
                     self._recorded = self._recorded._replace(process=started)
                 updated = self._recorded
                 nodes = [updated if node.endpoint == updated.endpoint else node for node in cluster.nodes]
@@ -335,7 +336,7 @@ def needs_healing(file: Path, topology: Topology, credentials: Mapping[str, Cred
 
     In a throwaway cluster, any stopped or paused server counts, whatever the cause.
     """
-    with suppress(ClusterbootError):
+    with suppress(ClusterbootError):  # raised, for example, if clusterboot did not start the servers
         for server in own_servers(file, topology, credentials).values():
             if server.state == "running":
                 continue

@@ -90,7 +90,8 @@ def is_running(process: Process) -> bool:
     try:
         return cwd.samefile(process.directory)
     except (FileNotFoundError, PermissionError):
-        # Either its directory was removed, or the process belongs to another user and cannot be inspected.
+        # A process still counts as running if its directory was removed. If the link cannot be read, the
+        # process has just exited or belongs to another user, and does not count.
         with contextlib.suppress(OSError):
             return str(cwd.readlink()) == f"{process.directory} (deleted)"
         return False
@@ -155,10 +156,11 @@ def boot_id() -> str:
 
 
 def _start_time_linux(pid: int) -> str | None:
-    """Return a process's start time in clock ticks since boot."""
+    """Return a process's start time in clock ticks since boot, or None if it has exited."""
     with contextlib.suppress(FileNotFoundError, ProcessLookupError, PermissionError):
         fields = _stat_fields(pid)
-        # The state is that of the main thread. The ports stay open until the last thread has exited.
+        # A process counts as exited only after its last thread, because its ports stay open until then. The
+        # state does not show this, since it describes only the main thread.
         thread_count = int(fields[_THREADS_INDEX])
         is_zombie_or_dead = fields[_STATE_INDEX] in ("Z", "X")
         if is_zombie_or_dead and thread_count <= 1:
