@@ -106,7 +106,7 @@ def redis_cluster(request: pytest.FixtureRequest) -> Iterator[RedisCluster]:
     with session.stack:
         if session.cluster is None:
             pytest.fail(f"no cluster is available for this test: {session.reason}", pytrace=False)
-        if session.lock:
+        if session.lock:  # usually, `pytest_runtest_protocol` has already acquired it
             session.lock.acquire(exclusive=False)
         yield session.cluster
         del request.config.stash[_SESSION]  # so that no hook uses the session once its stack is closed
@@ -143,6 +143,7 @@ def _open_session(config: pytest.Config) -> _Session:
             session_stack = stack.pop_all()  # so that the cluster outlives this block
             config.stash[_SESSION] = _Session(cluster=cluster, reason="", lock=lock, stack=session_stack)
         except ClusterbootError as error:
+            # Store the failure too, so that later calls do not try again. `stack` is empty here.
             config.stash[_SESSION] = _Session(cluster=None, reason=str(error), lock=None, stack=stack)
     return config.stash[_SESSION]
 
@@ -211,4 +212,5 @@ def _path_option(config: pytest.Config, name: str) -> str | None:
     paths = [directory / os.path.expanduser(text) for directory in directories]  # noqa: PTH111
     existing = [path for path in paths if os.access(path, os.F_OK)]
     path = existing[0] if existing else paths[0]
+    # Resolve only the directory, so that a file that is a symlink keeps its own name.
     return str(path.parent.resolve() / path.name)

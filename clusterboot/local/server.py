@@ -87,8 +87,9 @@ class Server:
         if self.password:
             secrets += [self.password, _quote(self.password)]
         for setting in self.settings:
+            # Split the line where the server will split it. With --set, the given name may contain a space.
             line = " ".join(setting).strip()
-            name, _, value = line.partition(" ")  # --set allows a space in the name
+            name, _, value = line.partition(" ")
             if may_be_secret(name):
                 secrets.append(value.strip())
             if name.lower() == "user":
@@ -321,6 +322,7 @@ def _with_tls(connection: socket.socket, config: Mapping[str, str]) -> socket.so
     # Do not verify the server's certificate. The server is on loopback, and callers identify it by its reply.
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
+    # Prefer the certificate that the server itself presents as a client, if it has a separate one.
     prefix = "tls-client" if "tls-client-cert-file" in config else "tls"
     cert = config.get(f"{prefix}-cert-file")
     key = config.get(f"{prefix}-key-file")
@@ -339,7 +341,8 @@ def read_reply(connection: socket.socket) -> str:
     with suppress(OSError, ValueError), connection, connection.makefile("rb") as replies:
         # Read up to the first error or text reply. This skips the "+OK" for an AUTH that `send` has added.
         for line in replies:
-            # Ignore "-ERR AUTH". A different server on this port may have no password, and still answer.
+            # Skip "-ERR AUTH" too. It comes from a different server that has taken this port and has no
+            # password. Such a server still answers the actual command.
             if line.startswith(b"-") and not line.startswith(b"-ERR AUTH"):
                 return line.decode(errors="replace").strip()
             if line.startswith(b"$"):

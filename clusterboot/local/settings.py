@@ -68,6 +68,6 @@ def quote_path(path: Path) -> str:
 def unquote(value: str) -> str:
     """Return a setting's value without its quotes and escapes. This is the reverse of `quote_path`."""
     if not value.startswith('"'):
-        return value.strip("'")
+        return value.strip("'")  # the value has single quotes, or none
     inside_quotes = value[1:-1]
     return re.sub(r"\\(.)", r"\1", inside_quotes)

@@ -52,7 +52,8 @@ def stop_order(
         is_error = reply.startswith("-")
         is_replica = "role:slave" in info_lines
         has_lost_primary = is_replica and "master_link_status:down" in info_lines
-        if not is_error and not is_info_from(node.directory, reply):
+        has_answered = is_error or is_info_from(node.directory, reply)
+        if not has_answered:
             # Either nothing answered, or a different server is on its port.
             hint = f"if it is suspended, resume it with 'kill -CONT {node.pid}', then rerun the same "
             hint += "command; no server has been stopped"
@@ -64,7 +65,7 @@ def stop_order(
             hint = "wait for the script to finish, or stop it with SCRIPT KILL or FUNCTION KILL, then rerun "
             hint += "the same command"
             problems.append(unsaved_problem(node.name, "it is busy with a script or a function", hint))
-        elif is_error:
+        elif is_error:  # assume that any other error is about the password
             hint = "restore the password that the server was started with, then rerun the same command"
             reason = reply.removeprefix("-")
             problems.append(unsaved_problem(node.name, reason, hint))

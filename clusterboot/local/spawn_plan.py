@@ -83,8 +83,9 @@ def server_for(
         # Setting the process title would overwrite the server's environment (spt_init in setproctitle.c).
         # CI runners need that environment to find the processes that a job has left behind.
         "set-proc-title": "no",
-        # `launch.with_unprotected_bus` adds this only if a server needs it. It is listed here so that
-        # `difference_warnings` does not report it as a change.
+        # A start never gets this setting from here, because `Binary.optional_settings` does not include it.
+        # It is listed for `difference_warnings`, which would otherwise report a change after
+        # `launch.with_unprotected_bus` has added the setting.
         BUS_PROTECTED_MODE: "no",
     }
     defaults = {name: value for name, value in optional_defaults.items() if name in optional}
@@ -152,6 +153,7 @@ def difference_warnings(
     if command:
         with suppress(UsageError):  # if there is no such file, compare with the command as it is written
             wanted_binary = locate(command)
+    # Each difference is a phrase that follows "2 spawned servers run" in the message below.
     names_by_difference = defaultdict(list)
     for node in nodes:
         server = running_by_endpoint.get(Endpoint(node.host, node.port))
@@ -212,7 +214,7 @@ def check_aof_enabled(servers: Iterable[Server]) -> None:
     hint += f"without losing keys, run '{DOWN} --keep-data' after that"
     problems = []
     for server in servers:
-        with suppress(FileNotFoundError):
+        with suppress(FileNotFoundError):  # a new server has no config file yet
             had_aof = _read_settings(server.directory).get("appendonly") == "yes"
             if had_aof and _wanted_settings(server)["appendonly"] != "yes":
                 reason = "it was killed, and they exist only in its append-only file"
@@ -230,7 +232,7 @@ def link_saved_keys(binary: Binary, server: Server, *, killed: bool) -> None:
     No link is made if the server will load an existing AOF that may have the latest keys. The AOF may have
     them if the server was killed, or if appendonly was already on.
     """
-    with suppress(FileNotFoundError):
+    with suppress(FileNotFoundError):  # a new server has no config file yet
         old = _FILE_DEFAULTS | _read_settings(server.directory)
         new = _FILE_DEFAULTS | _wanted_settings(server)
         rdb = server.directory / old["dbfilename"]

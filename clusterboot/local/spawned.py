@@ -166,6 +166,7 @@ def cluster_key(file: Path, nodes: Iterable[Node]) -> str:
     # Look for a cluster that belongs to this file, but is recorded under another key.
     clusters, _ = _read_clusters()
     for key, cluster in clusters.items():
+        # For a file, `usual_key` is its path. For stdin, it includes the addresses, so no path matches.
         has_same_path = str(cluster.file) == usual_key
         if has_same_path:
             belongs_to_file = bool(_listed_servers(nodes, cluster))
@@ -252,6 +253,7 @@ def remove_stale_clusters() -> None:
 
 def remove_data(key: str) -> None:
     """Remove the data directories of all servers in a cluster."""
+    # `make_servers_directory` is called for its check that the path is safe to use.
     shutil.rmtree(records.make_servers_directory(key), ignore_errors=True)
 
 
@@ -319,7 +321,7 @@ def _decode_node(entry: Any, root: Path, boot: str) -> SpawnedNode:
     unrecorded_process = _from_pidfile(directory, exited_pid=entry["pid"])
     if unrecorded_process is None:
         return server
-    if recorded_process is None:
+    if recorded_process is None:  # only the process is missing from the record, so keep the other fields
         return server._replace(process=unrecorded_process)
     # The server may have been restarted with a different binary, so its binary and version are now unknown.
     return server._replace(process=unrecorded_process, binary="", version="")

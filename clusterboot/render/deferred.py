@@ -18,8 +18,8 @@ if TYPE_CHECKING:
 
 # The screen opens after at most this many seconds. A longer wait could make the run look stuck.
 _MAX_DELAY_SECONDS = 1.0
-# The first poll of the nodes usually finishes before that limit. The screen then opens this many seconds
-# after the poll, while the next steps are being sent.
+# The first poll of the nodes (a `Looked` event) usually finishes before that limit. The screen then opens
+# this many seconds after the poll, while the next steps are being sent.
 _AFTER_LOOK_SECONDS = 0.01
 
 

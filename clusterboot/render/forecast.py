@@ -21,7 +21,7 @@ def headline(result: UpResult) -> str:
     if result.forecast is not None:
         return summary(result.forecast)
     shape = cluster_shape(result.topology, result.target, meet_only=result.mesh_only)
-    # `joined` counts the current members. It is set only in a dry run for a mesh alone.
+    # `joined` counts the current members. It is None unless this is a dry run with `mesh_only`.
     has_same_node_count = result.joined is None or result.joined == len(result.topology.nodes)
     if has_same_node_count:
         return shape
@@ -95,7 +95,7 @@ def _describe_now(forecast: Forecast, name: str, balanced: BalanceTotals | None)
         return "new"
     if name in forecast.down:
         return f"down, {large_count(len(old.slots), 'slot')}" if old.slots else "down"
-    if old.primary:
+    if old.primary:  # it is a replica
         new = forecast.after.get(name)
         new_primary = new.primary if new else None
         changes_primary = new_primary is not None and new_primary != old.primary

@@ -110,12 +110,12 @@ def _flowchart(
         zones = {None: list(slots_by_node)}  # None holds the nodes that are in no zone
     lines = ["flowchart LR"]
     for index, (zone, names) in enumerate(zones.items()):
-        boxes = [f'  {id_by_node[name]}["{label_by_node[name]}"]' for name in names]
+        node_lines = [f'  {id_by_node[name]}["{label_by_node[name]}"]' for name in names]
         if zone is None:
-            lines += boxes
+            lines += node_lines
         else:
             lines.append(f'  subgraph z{index}["{_escape_label(zone)}"]')
-            lines += [f"  {box}" for box in boxes]
+            lines += [f"  {line}" for line in node_lines]
             lines.append("  end")
     lines += [f"  {id_by_node[start]} {arrow} {id_by_node[end]}" for start, arrow, end in arrows]
     return "\n".join(lines) + "\n"
@@ -281,8 +281,9 @@ def _moves_table(moves: Sequence[PlannedMove], max_rows: int) -> list[str]:
         return []
     lines = ["", "| from | to | slots | keys | by |", "|---|---|--:|--:|---|"]
     for move in moves[:max_rows]:
-        from_and_to = f"{_escape_cell(move.step.node)} | {_escape_cell(move.step.peer)}"
-        lines.append(f"| {from_and_to} | {len(move.step.slots):,} | {move.keys:,} | {move.method} |")
+        source = _escape_cell(move.step.node)
+        target = _escape_cell(move.step.peer)
+        lines.append(f"| {source} | {target} | {len(move.step.slots):,} | {move.keys:,} | {move.method} |")
     return lines + _omitted_note(moves, max_rows, "move")
 
 

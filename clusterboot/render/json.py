@@ -146,6 +146,7 @@ def up(result: results.UpResult, errors: Sequence[Problem] = (), status: Exit | 
         "mesh": result.verdict.mesh,
         "nodes": nodes(result.nodes, result.topology),
         "steps": [{**step(done.step), "again": done.resent, "extra": done.extra} for done in result.steps],
+        # This key counts the resent steps. It is unrelated to `result.repaired`.
         "repaired": len([done for done in result.steps if done.resent]),
         "extra_meets": len([done for done in result.steps if done.extra]),
         "boost": _fields(boost, "used", "settings", "nodes", "restored", "reason") if boost else None,
@@ -343,7 +344,7 @@ def problem(reported: Problem) -> Document:
         "hint": words.format_advice(reported) or None,
         **location,
         "commands": [words.with_file(command, reported.source) for command in reported.commands],
-        "unless": server_steps,
+        "unless": server_steps,  # the manual steps that come before "retire" and "commands"
         "retire": reported.retire,
     }
 
@@ -388,7 +389,7 @@ def _document(
     return {
         "schema": SCHEMA_VERSION,
         "command": command,
-        "ok": status in (Exit.DONE, Exit.MISSING),
+        "ok": status in (Exit.DONE, Exit.MISSING),  # MISSING means pending work or differences, not failure
         "exit": int(status),
         "errors": [problem(error) for error in errors],
         "warnings": [problem(warning) for warning in warnings],
