@@ -71,7 +71,7 @@ def bracket_typo(text: str, place: Span) -> Typo | None:
 
 
 def _is_under_other_key(before_value: str) -> bool:
-    """Return whether a value has a key on its own line, and that key is neither 'nodes' nor 'retire'."""
+    """Return whether a value follows a key on the same line, and that key is neither 'nodes' nor 'retire'."""
     # The value belongs to the last key before it. Ignore the keys inside any mapping that is already closed.
     without_mappings = re.sub(_ONE_LINE_MAPPING, "", before_value)
     keys = re.findall(r"(\w+): ", without_mappings)
