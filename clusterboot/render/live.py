@@ -111,8 +111,8 @@ class LiveReporter(RunReporter):
         spinner = SpinnerColumn("line" if console.options.ascii_only else "dots")
         phase_name = TextColumn("{task.description}", style=HEADING, markup=False, table_column=RichColumn())
         elapsed = TextColumn(" {task.elapsed:.1f} s", style=DIM)
-        title = Progress(spinner, phase_name, elapsed, console=console, get_time=self.clock)
-        title_task = title.add_task("", total=None)
+        title_line = Progress(spinner, phase_name, elapsed, console=console, get_time=self.clock)
+        title_task = title_line.add_task("", total=None)
 
         # Two bars for a cluster that is forming: one counts the links, and the other counts the ready nodes.
         label = TextColumn("  {task.description}")
@@ -136,8 +136,8 @@ class LiveReporter(RunReporter):
                 page.line()
                 return page
             safe_title = page.text(self.title()).plain
-            title.update(title_task, description=safe_title)
-            page.parts.append(title)
+            title_line.update(title_task, description=safe_title)
+            page.parts.append(title_line)
             verdict = self.verdict
             speed = self.speed  # read once, because a new phase may replace it while this thread draws
             is_moving = speed.last is not None
@@ -149,6 +149,7 @@ class LiveReporter(RunReporter):
                 page.line(f"  {', '.join(details)}", hang=2)
             elif verdict is not None:
                 cluster_bars.update(links_task, completed=verdict.links, total=verdict.total_links)
+                # Show the peak count, so that this bar never moves backward.
                 cluster_bars.update(nodes_task, completed=self.peak_ready_count, total=self.node_count)
                 page.parts.append(cluster_bars)
             _add_nodes(page, self, is_moving=is_moving)
@@ -210,7 +211,7 @@ def _add_unready_nodes(page: Page, state_by_name: dict[str, str]) -> None:
 def _sees_cell(name: str, health: NodeHealth | None, peer_count: int) -> str:
     if health is None:
         return ""
-    unseen_peers = set(health.unseen) - {name}
+    unseen_peers = set(health.unseen) - {name}  # `unseen` may include the node itself
     return f"sees {peer_count - len(unseen_peers)}/{peer_count}"
 
 
@@ -232,7 +233,8 @@ def watch(
     status_page = Page(console)
     poll_time = clock()
     poll_time_of_day = ""  # empty until the first poll has finished
-    printed_text = ""  # empty until a status has been printed; used only without a live screen
+    # Without a live screen, `show` compares each status with the previous one.
+    previous_text = ""  # empty until a status has been printed
 
     def draw() -> Page:
         page = Page(console)
@@ -251,7 +253,7 @@ def watch(
         return page
 
     def show(result: StatusResult) -> None:
-        nonlocal status_page, poll_time, poll_time_of_day, printed_text
+        nonlocal status_page, poll_time, poll_time_of_day, previous_text
         page = Page(console)
         text.status(page, result, watched=True)
         now = clock()
@@ -264,12 +266,12 @@ def watch(
         if live is not None:
             return  # the next frame of the live screen, which is started below, shows the new page
         status_text = _text_without_activity(console, result)
-        if status_text != printed_text:
-            if printed_text:
+        if status_text != previous_text:
+            if previous_text:
                 console.print()  # an empty line after the previous status
             console.print(poll_time_of_day)
             status_page.print()
-        printed_text = status_text
+        previous_text = status_text
 
     live = _start_live(console, draw, transient=False) if can_redraw(console) else None
     try:

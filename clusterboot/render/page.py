@@ -62,7 +62,7 @@ _TO_ASCII = str.maketrans(
         "–": "-",
         "×": "x",
         "’": "'",
-        "…": "~",
+        "…": "~",  # keeps the width of a finished line; before the layout, `Page.text` uses "..." instead
     }
 )
 
@@ -103,7 +103,7 @@ def confirm(console: Console, question: str) -> bool:
         prompt = Text(Page(console).text(question).plain)
         return YesOrNo.ask(prompt, console=console, default=False)
     except (EOFError, Interrupted) as error:
-        console.print()
+        console.print()  # end the line of the unanswered prompt
         if isinstance(error, Interrupted):
             raise
         return False
@@ -229,7 +229,7 @@ class Page:
             options = options.update(width=_UNLIMITED_WIDTH)
         segments = self.console.render(Group(*parts), options)
         lines = list(Segment.split_lines(segments))
-        if self._ascii:  # convert to ASCII again, because rich may have added an ellipsis of its own
+        if self._ascii:  # convert to ASCII again, because shortening a cell or a line adds an ellipsis
             return [_ascii_line(line) for line in lines]
         return lines
 
@@ -316,6 +316,7 @@ class _Table(NamedTuple):
         widths = self._narrowed_widths(shown, options.max_width)
         left_padding = (0, 0, 0, _COLUMN_GAP)  # top, right, bottom, left
         table = Table(box=None, show_header=False, padding=left_padding)
+        # Joined text inherits the separator's `no_wrap` and `overflow`, so these apply to the whole column.
         line_end = Text("\n", no_wrap=True, overflow="ellipsis")
         texts = []
         for filled, width in zip(shown, widths, strict=True):
@@ -353,7 +354,7 @@ class _Table(NamedTuple):
         widths = [filled.width for filled in shown]
         min_widths = [filled.min_width for filled in shown]
         excess = self._total_width(widths) - max_width
-        for _ in range(excess):  # each pass narrows the widest column that can shrink by one character
+        for _ in range(excess):  # each pass takes one character from the widest shrinkable column
             shrinkable = [index for index, width in enumerate(widths) if width > min_widths[index]]
             if not shrinkable:
                 break

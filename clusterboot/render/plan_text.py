@@ -120,7 +120,7 @@ def _add_rows(page: Page, steps: Sequence[Step], limit: int) -> None:
 
 
 def _fits(page: Page, columns: Iterable[Sequence[str]]) -> bool:
-    """Return whether these columns fit in a table at full width. Truncated names could look alike."""
+    """Return whether a table can show these columns without truncating any cell."""
     indent = 4
     gap = 2
     widths = []
@@ -195,7 +195,7 @@ def _add_chain_or_star(page: Page, meets: Sequence[Meet], limit: int, *, chained
     if len(meets) > limit:
         peers.append(f"{len(meets) - limit} more")
     first_sender = sanitize(meets[0].node)
-    if chained or len(peers) == 1:
+    if chained or len(peers) == 1:  # a star with a single peer is drawn like a chain
         arrows: list[Part] = []
         for peer in peers:
             arrows += [(" ─▶ ", DIM), peer]
@@ -241,7 +241,10 @@ def _add_moves(page: Page, bare_steps: Sequence[MoveSlots], moves: Sequence[Plan
 
 
 def _add_move_rows(page: Page, steps: Sequence[MoveSlots], moves: Sequence[PlannedMove]) -> None:
-    """Add the steps as a table. If the table is too wide, each step gets two lines. `moves` may be empty."""
+    """Add the steps as a table. `moves` is either empty or has one entry for each step.
+
+    If the table is too wide, each step gets two lines instead, because truncated names could look alike.
+    """
     cells_by_title = {
         "from": [sanitize(step.node) for step in steps],
         "to": [sanitize(step.peer) for step in steps],

@@ -83,7 +83,7 @@ def add(page: Page, problems: Sequence[Problem], label: Part) -> None:
         max_names = room_for_names // _TYPICAL_NAME_WIDTH
     else:
         max_names = len(problems)  # a log lists every name, so that a search finds any node's problem
-    shown = list(_first_of_each_code(group_problems(problems)))
+    shown = list(_groups_to_show(group_problems(problems)))
     for index, (group, omitted_count) in enumerate(shown):
         problem = group.problem
         hint = format_advice(problem)
@@ -95,7 +95,7 @@ def add(page: Page, problems: Sequence[Problem], label: Part) -> None:
             next_code = next_group.problem.code
             next_hint = format_advice(next_group.problem)
         else:
-            next_code = next_hint = ""
+            next_code = next_hint = ""  # nothing is shared, so this group prints its own hint and code
         # A hint or code that consecutive groups share is printed with the last of these groups.
         shares_hint = hint == next_hint
         shares_hint_and_code = shares_hint and problem.code == next_code
@@ -119,8 +119,9 @@ def add(page: Page, problems: Sequence[Problem], label: Part) -> None:
 def _add_hint(page: Page, hint: str, margin: str) -> None:
     # Hints are never truncated, because a command with a node missing is useless.
     first_line, *other_lines = hint.split("\n")
-    marker = "→ 1. " if _NUMBERED_STEP.match(first_line) else "→ "  # wrapped text lines up after it
-    page.line((f"{margin}→ ", DIM), sanitize(first_line, MAX_HINT), hang=len(margin) + len(marker))
+    # Wrapped text is aligned after the arrow or, in a numbered step, after the number.
+    marker_width = len("→ 1. ") if _NUMBERED_STEP.match(first_line) else len("→ ")
+    page.line((f"{margin}→ ", DIM), sanitize(first_line, MAX_HINT), hang=len(margin) + marker_width)
     for line in other_lines:
         if _NUMBERED_STEP.match(line):
             hang = len(margin) + len("  1. ")
@@ -199,7 +200,7 @@ def _safe_lines(message: str) -> list[str]:
     return [sanitize(line, MAX_MESSAGE) for line in lines]
 
 
-def _first_of_each_code(groups: Sequence[Group]) -> Iterator[tuple[Group, int]]:
+def _groups_to_show(groups: Sequence[Group]) -> Iterator[tuple[Group, int]]:
     """Yield the groups to show, each with the number of similar groups omitted after it."""
     total_by_code = Counter(group.problem.code for group in groups if group.problem.location is None)
     shown_by_code: Counter[str] = Counter()

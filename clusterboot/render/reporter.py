@@ -125,7 +125,7 @@ class Speed(NamedTuple):
         key_rate = self.rate("keys")
         if last.total_keys and key_rate:
             yield f"{key_rate:,.0f} keys/s"
-        elif rate := self.rate(field=noun):
+        elif rate := self.rate(field=noun):  # "slots" and "keys" are also the names of event fields
             yield f"{rate:,.0f} {noun}/s"
         seconds_left = self.seconds_left()
         if seconds_left is not None and not is_done:
@@ -318,8 +318,8 @@ class LogReporter(RunReporter):
         self._flush_warnings()  # keep the log in order
         starts_phase = self.is_new_phase(event)
         if starts_phase:
-            self._write_phase_end()
-        super().__call__(event)  # replaces the old phase's state, so that phase's end must be written first
+            self._write_phase_end()  # needs the old phase's state, which the next line replaces
+        super().__call__(event)
         if starts_phase:
             self._write_command_if_grouping("group", self.title())
             self._write_line(self.title())

@@ -207,7 +207,7 @@ def _node_function(node: Node, function: str, tls: Tls | None, passwords: Passwo
 
 
 def connect_command(program: str, node: Node, tls: Tls | None, *, password: bool) -> str:
-    """Return the command that a user runs to connect to the cluster. `program` prompts for the password."""
+    """Return the command that connects a user to the cluster. With `password`, it prompts for one."""
     user = node.auth.username if node.auth and password else None
     host = None if node.host == "127.0.0.1" else node.host  # redis-cli's default host needs no -h
     options: dict[str, object] = {"-h": host, "-p": node.port, "--user": user}
@@ -217,6 +217,7 @@ def connect_command(program: str, node: Node, tls: Tls | None, *, password: bool
 
 
 def _password_variables(topology: Topology) -> Passwords:
+    """Return a shell variable for each distinct password source in the topology."""
     passwords: Passwords = {}
     unreadable_count = 0  # passwords that the script cannot read; the user must set a variable for each
     for node in topology.nodes:
@@ -267,5 +268,5 @@ def _for_each_node(nodes: Sequence[str], body: str) -> str:
 
 
 def _comment_text(text: str) -> str:
-    """Return topology text that is safe in a comment: printable ASCII on one line."""
+    """Return topology text that is safe in a comment or a message: printable ASCII on one line."""
     return sanitize(text).encode("ascii", "backslashreplace").decode("ascii")
