@@ -91,7 +91,7 @@ def add_node_table(
     if slow is not None:  # the activity is shown, even if no node is slow
         operations = [_ops_cell(row) for row in shown]
         responses = [_response_cell(row, slow) for row in shown]
-        # If the activity columns need the room, drop the role and slots columns first. Their values rarely
+        # Make the role and slots columns optional, to leave room for the activity. Roles and slots rarely
         # change, and the tree already shows the roles.
         role_rank = OPTIONAL + 2
         slots_rank = OPTIONAL + 1
@@ -171,7 +171,7 @@ def _memory_cell(row: NodeRow) -> Part:
 def _sees_cell(row: NodeRow, other_count: int, isolated: Set[str]) -> Part:
     if row.id is None:  # the node does not answer
         return ""
-    missed = set(row.unseen) - {row.name}
+    missed = set(row.unseen) - {row.name}  # `unseen` may include the node itself
     # Do not highlight the count if this node misses only isolated nodes. No other node sees those nodes
     # either, so the fault lies with them.
     style = "" if missed.issubset(isolated) else BAD
@@ -375,13 +375,13 @@ def add_link_matrix(page: Page, rows: Sequence[NodeRow]) -> None:
     for position in range(digits):
         line = gap.join(number[position] for number in numbers)
         heading.append(page.text((line, DIM)))
-    beside_heading: list[Part] = [""] * digits
+    blanks_beside_heading: list[Part] = [""] * digits
     row_numbers: list[Part] = [(number, DIM) for number in numbers]
     names: list[Part] = [sanitize(row.name) for row in rows]
     links = [page.text(*_link_cells(row, rows, gap)) for row in rows]
     page.table(
-        Column("", beside_heading + row_numbers),
-        Column("", beside_heading + names, drop_rank=1, min_width=4),
+        Column("", blanks_beside_heading + row_numbers),
+        Column("", blanks_beside_heading + names, drop_rank=1, min_width=4),
         Column("", heading + links),
     )
 

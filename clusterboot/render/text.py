@@ -125,8 +125,8 @@ def _add_dry_run(page: Page, result: results.UpResult) -> None:
     elif result.verdict.ready:
         _add_already_ready(page, result, shape, open_slots_note)
     else:
-        clients = "" if result.mesh_only else served_suffix(result.verdict.served)
-        page.line(("No steps missing", HEADING), f": {shape}, but not Ready yet{clients}")
+        served = "" if result.mesh_only else served_suffix(result.verdict.served)
+        page.line(("No steps missing", HEADING), f": {shape}, but not Ready yet{served}")
         if result.open_slots:
             page.line(f"  {open_slots_note}")
         problems.add(page, result.verdict.reasons, problems.REASON)
@@ -206,9 +206,9 @@ def status(page: Page, result: results.StatusResult, *, watched: bool = False) -
         page.line(head, f": {', '.join(parts)}{version}")
     else:
         links = "" if verdict.mesh else f"; {verdict.links} of {verdict.total_links} links"
-        clients = "" if mesh_only else served_suffix(verdict.served)
+        served = "" if mesh_only else served_suffix(verdict.served)
         reasons = count_of(len(group_problems(verdict.reasons)), "reason")
-        page.line(head, f"{clients}: {total}{version}, {reasons}{links}")
+        page.line(head, f"{served}: {total}{version}, {reasons}{links}")
         problems.add(page, verdict.reasons, problems.REASON)
     if watched:
         _add_activity(page, result)
@@ -229,9 +229,10 @@ def _add_activity(page: Page, result: results.StatusResult) -> None:
         page.line(f"  also slow: {join_names(slow_nodes[1:], limit=3)}", hang=4)
     # Avoid `page.start_details()`, which would move the verdict below the table on a short terminal.
     page.line()
-    visible_rows = max(page.console.height - _LINES_ABOVE_TABLE, _FEW_NODES)
-    cropped = page.console.is_terminal and len(result.nodes) > visible_rows
-    if cropped or len(result.nodes) > tables.MAX_NODES:
+    node_count = len(result.nodes)
+    visible_rows = page.console.height - _LINES_ABOVE_TABLE
+    cropped = page.console.is_terminal and node_count > visible_rows
+    if (cropped and node_count > _FEW_NODES) or node_count > tables.MAX_NODES:
         tables.add_busiest_and_slowest(page, result.nodes, slow=set(slow_nodes))
         page.line()
     tables.add_node_table(page, result.topology, result.nodes, slow=set(slow_nodes))
@@ -244,10 +245,10 @@ def standalone(page: Page, result: results.StandaloneResult) -> None:
     server = f"{row.version}, {large_count(row.keys or 0, 'key')}"
     page.line(("✗ ", BAD), (main_reason.message.removesuffix("."), BAD), f" ({server})")
     problems.add(page, obstacles, problems.REASON)
-    steps = [sanitize(step, MAX_MESSAGE) for step in main_reason.advice.split("\n")]
-    if len(steps) == 1 or main_reason.kind is Kind.FENCED:
+    advice_lines = [sanitize(line, MAX_MESSAGE) for line in main_reason.advice.split("\n")]
+    if len(advice_lines) == 1 or main_reason.kind is Kind.FENCED:
         # This advice is not a list of steps for converting the server, so show it as an ordinary hint.
-        first_line, *other_lines = steps
+        first_line, *other_lines = advice_lines
         page.line(("  → ", DIM), first_line, hang=4)
         for line in other_lines:
             page.line(f"    {line}", hang=None)
@@ -258,7 +259,7 @@ def standalone(page: Page, result: results.StandaloneResult) -> None:
         problems.add(page, result.warnings, problems.REASON)
         page.line()
     page.line(("To turn it into a cluster", HEADING), " (or move its keys with 'clusterboot migrate')")
-    for number, step in enumerate(steps, 1):
+    for number, step in enumerate(advice_lines, 1):
         page.line(f"  {number}. {step}", hang=5)
 
 
@@ -357,7 +358,8 @@ def down(page: Page, result: results.DownResult) -> None:
         next_steps = f"'{UP} --spawn' restarts the servers with {keys}; '{DOWN}' deletes the keys"
         page.line(("  → ", DIM), words.with_file(next_steps), hang=4)
     did_nothing = not (result.stopped or result.gone or result.reset)
-    if result.left and did_nothing:
+    has_untouched_nodes = bool(result.left)
+    if has_untouched_nodes and did_nothing:
         ls_tip = "'clusterboot ls' lists the spawned clusters"
         reset_tip = "'down --reset' takes a live cluster apart"
         page.line(("  → ", DIM), f"{ls_tip}; {reset_tip}", hang=4)
@@ -381,7 +383,8 @@ def ls(page: Page, result: results.LsResult) -> None:
             page.line(("✗ ", BAD), name, (state, WARN))
         else:
             page.line(("● ", GOOD), name, f": {count_of(len(running), 'server')} running")
-        exited_style = DIM if cluster.kept and not running else BAD
+        was_stopped_on_purpose = cluster.kept and not running
+        exited_style = DIM if was_stopped_on_purpose else BAD
         no_style = ""
         details = (
             ("file", sanitize(cluster.file or "", MAX_MESSAGE), no_style),

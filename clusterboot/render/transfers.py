@@ -68,6 +68,7 @@ def restore(page: Page, result: RestoreResult, direction: str) -> None:
 
 
 def _copy_summary(result: RestoreResult) -> str:
+    """Return "900 keys from 3 shards into 4", plus any function libraries. The 4 counts shards too."""
     keys = large_count(result.keys, "key")
     shards = count_of(result.shards, "shard")
     summary = f"{keys} from {shards} into {result.primaries}"

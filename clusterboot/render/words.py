@@ -35,7 +35,7 @@ MAX_MESSAGE = 4000
 MAX_NAME = 256
 MAX_HINT = 2000 * MAX_NAME  # long enough for a hint that names every node of the largest topology
 _MAX_COMBINING = 2  # the most combining marks in a row that are shown unescaped
-_MAX_RETIRED = 10  # the most retired nodes, stopped nodes or takeovers that one line names
+_MAX_LISTED = 10  # the most retired nodes, stopped nodes or takeovers that one line names
 _NODE_ID = re.compile("[0-9a-f]{40}")
 _RUNNER_COMMAND = re.compile(
     r"^([ \t]*):(?=:)"  # the first of two leading colons: ::error::text
@@ -246,7 +246,7 @@ def rebalance_lines(result: UpResult) -> Iterator[str]:
     takeovers = [done.step for done in result.steps if isinstance(done.step, TakeOver)]
     if takeovers:
         phrases = [f"{step.node} took over from {step.peer}" for step in takeovers]
-        yield f"{join_names(phrases, _MAX_RETIRED)}{served_suffix(result.verdict.served)}"
+        yield f"{join_names(phrases, _MAX_LISTED)}{served_suffix(result.verdict.served)}"
     if moved.slots:
         keys = f" with {large_count(moved.keys, 'key')}" if moved.keys else ""
         yield f"{large_count(moved.slots, 'slot')}{keys} moved in {format_seconds(moved.seconds)}"
@@ -254,7 +254,7 @@ def rebalance_lines(result: UpResult) -> Iterator[str]:
     # If exactly the retired nodes were stopped, one line says both.
     shares_one_line = set(stops.stopped) == set(result.retired)
     if result.retired:
-        retired = join_names([node_label(name) for name in result.retired], _MAX_RETIRED)
+        retired = join_names([node_label(name) for name in result.retired], _MAX_LISTED)
         # Advise deleting only the entries that have a line in the file. --take-over also removes nodes that
         # the file does not list under 'retire'.
         listed = [entry for entry in result.topology.retire if entry.line and entry.name in result.retired]
@@ -263,7 +263,7 @@ def rebalance_lines(result: UpResult) -> Iterator[str]:
         outcome = "retired and stopped" if shares_one_line else "retired"
         yield f"{retired} {outcome}{advice}"
     if stops.stopped and not shares_one_line:
-        yield f"{join_names(stops.stopped, _MAX_RETIRED)} stopped"
+        yield f"{join_names(stops.stopped, _MAX_LISTED)} stopped"
 
 
 def stop_advice(result: UpResult) -> str:
@@ -327,6 +327,7 @@ def isolated_nodes(unseen: Mapping[str, Sequence[str]]) -> set[str]:
     for name in sorted(unseen, key=lambda name: len(unseen[name])):
         isolated &= {name, *unseen[name]}  # a node that `name` sees is not isolated
         # If even the best-connected node misses more than half of the nodes, no majority can be connected.
+        # Only the first pass can find that, because later passes only remove candidates.
         missed_count = len(isolated) - 1  # without the node itself
         if not isolated or missed_count > len(unseen) / 2:
             return set()

@@ -47,11 +47,12 @@ async def check_users(
         if source not in users or target not in users:
             continue  # one of the nodes did not list its users, which `setup_warnings` reports
         for user, fault in locked_out(users[source], users[target]).items():
-            if user not in declared_users((node_by_name[source], node_by_name[target])):
+            users_allowed_to_differ = declared_users((node_by_name[source], node_by_name[target]))
+            if user not in users_allowed_to_differ:
                 lockouts.append((source, target, user, fault))
                 locked_out_by_source.setdefault(source, []).append(user)
     in_use = await users_in_use(fleet, locked_out_by_source, warn)
-    refusals: dict[tuple[str, str], Problem] = {}
+    refusals: dict[tuple[str, str], Problem] = {}  # one for each (target, user), even with several sources
     for source, target, user, fault in lockouts:
         # After a failover, the source replicates the target, so the source's masteruser must work there too.
         is_target_replica_of_source = views[target].me.primary_id == views[source].id
@@ -104,7 +105,7 @@ async def index_warnings(fleet: Asker, views: Views, steps: Iterable[object]) ->
     for target, sources in sources_by_target.items():
         needed: set[str] = set()
         for source in sources:
-            needed.update(as_strings(replies[source]))
+            needed.update(as_strings(replies[source]))  # an error reply adds nothing
         target_reply = replies.get(target)  # None if the target has no search module
         if isinstance(target_reply, Rejected):
             continue  # the target's indexes are unknown

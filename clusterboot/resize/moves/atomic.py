@@ -46,7 +46,7 @@ _STALE_JOB_SECONDS = 5.0
 _MAX_COPIED_KEYS = 20_000
 # A source's log of finished jobs is shortened if the source moves more keys than this. A full log would slow
 # such a move down by seconds.
-_MANY_KEYS = 200_000
+_MAX_KEYS_WITH_FULL_LOG = 200_000
 
 
 def sources_slowed_by_job_log(moves: Sequence[PlannedMove], views: Views) -> list[str]:
@@ -61,7 +61,7 @@ def sources_slowed_by_job_log(moves: Sequence[PlannedMove], views: Views) -> lis
             keys_by_source[move.step.node] += move.keys
     targets = {move.step.peer for move in moves}
     pure_sources = keys_by_source.keys() - targets
-    big_sources = [name for name in pure_sources if keys_by_source[name] > _MANY_KEYS]
+    big_sources = [name for name in pure_sources if keys_by_source[name] > _MAX_KEYS_WITH_FULL_LOG]
     return sorted(name for name in big_sources if JOB_LOG in views[name].config)
 
 
@@ -102,6 +102,7 @@ class JobMover:
         async def count_arrived() -> int:
             if target.kind == "valkey":
                 # Count the keys slot by slot, because INFO omits a job's keys until the job has finished.
+                # `count_keys` looks only in a view's `databases`, and the keys arrive in those of the source.
                 target_with_source_databases = replace(target, databases=source.databases)
                 keys_by_slot = await count_keys(self.fleet, target_with_source_databases, slots)
                 return sum(keys_by_slot.values())
@@ -133,10 +134,10 @@ class JobMover:
         if source.kind == "redis":
             # Compare the function libraries again, because a Redis job replaces the target's functions with
             # the source's. A client may have loaded other functions since the earlier comparison.
-            incoming, present = await asyncio.gather(
+            source_libraries, target_libraries = await asyncio.gather(
                 read_libraries(self.fleet, source), read_libraries(self.fleet, target)
             )
-            raise_problems(library_refusals(source, incoming, target, present))
+            raise_problems(library_refusals(source, source_libraries, target, target_libraries))
         key_counts = await count_keys(self.fleet, source, slots)
         keys = sum(key_counts.values())
         state.expected_keys = max(state.expected_keys, keys)
@@ -159,8 +160,8 @@ class JobMover:
         if should_copy:
             sizes = await measure_copy(self.fleet, source, target, slots)
             if not sizes.refusals:
-                pace = CopyPace(sizes.key_bytes, key_counts)
-                await self._copy(source, target, slots, state, pace)
+                copy_pace = CopyPace(sizes.key_bytes, key_counts)
+                await self._copy(source, target, slots, state, copy_pace)
                 return
         # The slots are not copied, so splitting them is the only option left.
         if not could_split_help:
@@ -204,8 +205,8 @@ class JobMover:
         if sizes.refusals:
             raise NodeFailed(*sizes.refusals)  # the run waits for the former primary, and plans again
         key_counts = await count_keys(self.fleet, source, slots)
-        pace = CopyPace(sizes.key_bytes, key_counts)
-        await self._copy(source, target, slots, state, pace)
+        copy_pace = CopyPace(sizes.key_bytes, key_counts)
+        await self._copy(source, target, slots, state, copy_pace)
 
     async def _copy(
         self, source: View, target: View, slots: Slots, state: WindowState, pace: CopyPace
@@ -228,8 +229,8 @@ class JobMover:
     async def must_wait(self, source: View, old_target: View, target: View) -> bool:
         """Wait for a Valkey target to end a job whose source has died. Returns True if the job still runs.
 
-        The next job must not start yet. Until the old job ends, the target deletes the keys that it has
-        received, and it would delete the next job's keys too. Only `CopyMover` needs `old_target`.
+        The next job must not start before the old job ends. Until then, the target deletes the keys that it
+        has received, and it would delete the next job's keys too. Only `CopyMover` needs `old_target`.
         """
 
         async def is_running() -> bool:

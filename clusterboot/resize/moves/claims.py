@@ -53,8 +53,8 @@ async def clear_stale_flags(
     hear from `source`.
     """
     other_by_id = {view.id: view for view in views.values() if view.id not in (source.id, target.id)}
-    peers = await read_peers(fleet, source, *other_by_id.values())
-    healthy_primaries = [peer for peer in peers if peer.healthy and not peer.is_replica]
+    seen_by_source = await read_peers(fleet, source, *other_by_id.values())
+    healthy_primaries = [peer for peer in seen_by_source if peer.healthy and not peer.is_replica]
     candidates = [other_by_id[peer.id] for peer in healthy_primaries if peer.id in other_by_id]
     if not candidates:
         return
@@ -74,8 +74,8 @@ async def _reclaim_one_slot(fleet: Asker, source: View, target: View, third: Vie
     [third_own_line] = await read_peers(fleet, third)
 
     async def epoch_known() -> bool:
-        seen = await read_peers(fleet, source, third)
-        return any(peer.id == third.id and peer.epoch >= third_own_line.epoch for peer in seen)
+        seen_by_source = await read_peers(fleet, source, third)
+        return any(peer.id == third.id and peer.epoch >= third_own_line.epoch for peer in seen_by_source)
 
     await _send_claims(fleet, senders=[third], receiver=source, heard=epoch_known)
 
@@ -85,10 +85,11 @@ async def _reclaim_one_slot(fleet: Asker, source: View, target: View, third: Vie
     # Then make the target list the slot under the third primary, and have the source claim it back.
     await send_setslot(fleet, target, [slot], "NODE", third.id)
     try:
-        # The third primary does not claim the slot, so the target lists the slot under the source again, no
-        # matter which of the two has the higher epoch.
+        # The third primary sends its claims too, to show that they omit the slot. The target then accepts the
+        # source's claim even if the third primary has the higher epoch.
         await _send_claims(fleet, senders=[third, source], receiver=target, heard=slot_returned)
     except NodeFailed:
+        # Undo the SETSLOT above, or the target would keep listing the slot under the third primary.
         await send_setslot(fleet, target, [slot], "NODE", source.id)
         raise
 

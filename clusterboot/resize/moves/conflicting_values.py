@@ -45,7 +45,7 @@ async def outdated_keys(
 
     `source` is a promoted replica. Its primary died before the move had been replicated. The values on
     `target` are known to be newer only if `source` has had no write since its promotion. Otherwise, no keys
-    are returned.
+    are returned. Only database 0 is searched.
 
     The (database, key) pairs in `copies` are left out, because their MIGRATE got no reply. The target may
     have received these keys late, while the source was still serving them.
@@ -61,6 +61,7 @@ async def outdated_keys(
     async for keys in node_keys.iter_keys(fleet, source, database, slots, key_count_by_slot):
         exists_at_target = await node_keys.ask_per_key(fleet, target, database, "EXISTS", keys)
         for key, moved in zip(keys, exists_at_target, strict=True):
+            # `moved` is the reply to EXISTS: a key that the target has too counts as moved.
             if moved == 1 and (database, key) not in copies:
                 outdated[slot_of(key)].append(key)
     return outdated
@@ -90,7 +91,10 @@ class ConflictingValues:
         self._warned = False
 
     async def prefer_target(self, source: View, target: View, slots: Slots) -> None:
-        """Remove the values that `outdated_keys` finds on `source`, because `target` has newer ones."""
+        """Save and remove each value on `source` that is outdated and differs from the one on `target`.
+
+        `outdated_keys` decides which values are outdated.
+        """
         keys_by_slot = await outdated_keys(self._fleet, source.name, target.name, slots)
         for keys in keys_by_slot.values():
             for key in keys:
@@ -138,6 +142,7 @@ class ConflictingValues:
                 self._warned = True
                 self._warn(_values_saved_warning(view, file))
             try:
+                # A single ASKING before MULTI covers the whole transaction, so `asking=True` is not used.
                 replies = await ask(node_keys.ASKING, ("MULTI",), ("DEL", key), ("EXEC",))
                 delete_reply = replies[-1]  # the reply to EXEC
             except NodeFailed as error:

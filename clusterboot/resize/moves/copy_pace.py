@@ -95,7 +95,7 @@ class CopyPace:
     def may_have_grown(self, slot: int, keys: int) -> bool:
         """Return whether a slot may have grown much since it was measured. `keys` is its key count now."""
         if self._were_calls_slow:
-            return True
+            return True  # slow calls suggest that the keys have become larger
         measured_keys = self._key_counts.get(slot, 0)
         return keys > measured_keys + self._MAX_NEW_KEYS
 
@@ -131,7 +131,10 @@ class CopyPace:
         return round(min(wanted_depth, max_depth))
 
     def record_copy(self, calls: int, work: float, seconds: float) -> None:
-        """Adjust the window size after one pipeline of MIGRATEs has taken `seconds`."""
+        """Record that one pipeline of MIGRATEs took `seconds`.
+
+        This adjusts the window size, and tells `may_have_grown` whether the calls were slow.
+        """
         excess_per_call = (seconds - work) / calls
         self._were_calls_slow = excess_per_call > self.round_trip + self._MAX_EXCESS_SECONDS
         latest_slowness = max(1.0, (seconds - self.round_trip) / work)
