@@ -1,6 +1,6 @@
 """Find typos in a topology file: lookalike characters, missing spaces and misspelled words.
 
-The search covers only rejected values, because such text can be valid in a zone, a password or a comment.
+Only rejected text is searched, because what looks like a typo can be valid in a zone, password or comment.
 """
 
 from __future__ import annotations
@@ -38,12 +38,12 @@ _NO_SPACE = rf"{LINE_START}({ANY_KEY})\s*(?:{_COLON_WITHOUT_SPACE}|=)"
 _NO_SPACE_IN_LINE = rf"{_NO_SPACE}|\s*-(?=[^\s-].*:)"
 # As in "nodes" and "port 7001".
 _NO_COLON = rf"{LINE_START}({ANY_KEY})(?=\s*$|\s+[^\s:=])"
-# `_STRUCTURE` matches the YAML syntax before a value: indentation, dashes and keys. `_STRUCTURE_AND_QUOTE`
-# also matches the opening quote of a key's value.
 _BRACE_OR_COMMA = r"[{,]\s*"
 _OPTIONAL_QUOTE = r"['\"]?"
 _KEY_AND_COLON = rf"{_OPTIONAL_QUOTE}(?:{ANY_KEY}){_OPTIONAL_QUOTE}\s*:\s*"
 _BEFORE_VALUE = rf"(?:{LINE_START}|{_BRACE_OR_COMMA}){_KEY_AND_COLON}"
+# `_STRUCTURE` matches the YAML syntax before a value: indentation, dashes and keys. `_STRUCTURE_AND_QUOTE`
+# also matches the opening quote of a key's value.
 _STRUCTURE = rf"{_BEFORE_VALUE}|{LINE_START}"
 _STRUCTURE_AND_QUOTE = rf"{_BEFORE_VALUE}{_OPTIONAL_QUOTE}|{LINE_START}"
 _ADDRESS_WITH_BUS_PORT = r"[^@]*:[\d-]+@[\d-]+"
@@ -88,7 +88,7 @@ def to_ascii(text: str) -> str:
     return "".join(parts)
 
 
-def _to_ascii_in_place(text: str) -> str:
+def _to_ascii_keeping_columns(text: str) -> str:
     """Like `to_ascii`, but every character keeps its column. An invisible character becomes a space."""
     chars = []
     for char in text:
@@ -114,6 +114,7 @@ def typo_in_value(span: Span, message: str, secret: bool) -> Typo | None:
     if typo := _space_typo(text, _NO_SPACE, span):
         return typo
     as_ascii = to_ascii(text)
+    # An "@" suggests user:password@host, unless it introduces a bus port, as in 10.0.0.1:6379@16379.
     has_login = "@" in as_ascii and not re.fullmatch(_ADDRESS_WITH_BUS_PORT, as_ascii)
     if secret or has_login:
         return None
@@ -156,7 +157,7 @@ def _typo_in_structure(row: str, structure: str, start: Span) -> Typo | None:
     """
     if typo := _space_typo(row, _NO_SPACE_IN_LINE, start):
         return typo
-    for part in re.finditer(structure, _to_ascii_in_place(row)):
+    for part in re.finditer(structure, _to_ascii_keeping_columns(row)):
         indexes = range(part.start(), part.end())
         if typo := _lookalike_typo(row, indexes, start):
             return typo

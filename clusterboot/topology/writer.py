@@ -16,7 +16,7 @@ from clusterboot.topology.document import EMPTY, INVALID, plain_value
 from clusterboot.topology.model import Auth, Node, Tls, Topology
 
 _KEYS_TIP = "For all keys, run 'clusterboot schema'. For editor validation, see 'clusterboot schema --help'."
-_PRIMARIES_COMMENT = "# primaries: {}  # if set, --rebalance changes the number of primaries to match"
+_PRIMARIES_COMMENT = "# primaries: {count}  # if set, --rebalance changes the number of primaries to match"
 # Text that needs no quotes, even inside { }.
 _NEEDS_NO_QUOTES = re.compile(r"[A-Za-z0-9_./][A-Za-z0-9_./@-]*(:[A-Za-z0-9@-]+)?")
 # JSON is valid YAML except for these characters, which YAML rejects or treats as line breaks.
@@ -44,7 +44,7 @@ def starter_yaml(
         lines.append(f"  # - {spare_entry}  # replicas avoid their primary's zone")
     lines.append(f"replicas: {replicas}  # per primary")
     if primaries:
-        lines.append(_PRIMARIES_COMMENT.format(primaries))
+        lines.append(_PRIMARIES_COMMENT.format(count=primaries))
     if auth is None:
         lines.append("# auth: {password_env: REDIS_PASSWORD}  # the variable that holds the password")
     if tls is None:
@@ -76,7 +76,7 @@ def live_cluster_yaml(
     if topology.slots == "none":
         lines.append("slots: none")
     elif primary_count := _count_primaries(topology):
-        lines.append(_PRIMARIES_COMMENT.format(primary_count))
+        lines.append(_PRIMARIES_COMMENT.format(count=primary_count))
     lines += _auth_and_tls_lines(auth, tls)
     return "\n".join(lines) + "\n"
 
@@ -90,7 +90,7 @@ def throwaway_yaml(topology: Topology, auth: Auth | None) -> str:
     """Return the file of a throwaway cluster. Its nodes have explicit roles and slots, and all use `auth`."""
     lines = ["version: 1", "nodes:"]
     for node in topology.nodes:
-        fields = _node_fields(node._replace(auth=None))
+        fields = _node_fields(node._replace(auth=None))  # `auth` is written once, for all nodes
         lines.append(f"  - {format_mapping(fields)}")
     if topology.slots == "none":
         lines.append("slots: none")
@@ -115,9 +115,9 @@ def _auth_fields(auth: Auth) -> dict[str, object]:
 
 
 def _node_fields(node: Node) -> dict[str, object]:
-    slots = None
+    slots = None  # `format_mapping` omits keys whose value is None
     if node.slots is not None:
-        slots = str(node.slots) if node.slots else "none"  # None omits the key, and "none" means no slots
+        slots = str(node.slots) if node.slots else "none"  # "none" means that the node has no slots
     announce = None
     if node.announce:
         announce = {

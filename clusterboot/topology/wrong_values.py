@@ -84,7 +84,7 @@ def explain_violations(violations: Iterable[Violation], values: Any, span: Span,
         rewritten = None  # a hint that shows the node in clusterboot's format
         if any(_looks_foreign(violation) for violation in node_violations):
             rewritten = rewrite_hint(path, values, span)
-        if first.value in (MISSING, UNKNOWN) and _has_address_key(first, rewritten):
+        if first.value in (MISSING, UNKNOWN) and _has_misplaced_address(first, rewritten):
             message = "this node is a mapping without 'host' and 'port'"
             hint = rewritten or "use host:port without a space, as in 10.0.0.1:6379"
             problems.add("topology-missing-key", message, first.span, hint=hint)
@@ -131,8 +131,8 @@ def _looks_foreign(violation: Violation) -> bool:
     return is_about_address or violation.value is MISSING
 
 
-def _has_address_key(violation: Violation, rewritten: str | None) -> bool:
-    """Return whether one of a mapping's keys is an address, as in `- 10.0.0.1: 6379`."""
+def _has_misplaced_address(violation: Violation, rewritten: str | None) -> bool:
+    """Return whether a node seems to give its address without 'host' and 'port', as in `- 10.0.0.1: 6379`."""
     path = violation.path
     names = list(violation.span.keys)
     is_key_of_node = _is_in_node_list(violation) and len(path) == 3  # such as ("nodes", 0, "port")
@@ -242,6 +242,7 @@ def _report_wrong_value(violation: Violation, problems: Problems, rewritten: str
     code, message, hint = _explain_value(violation)
     option_message = violation.option_reason
     if violation.path in _LOGIN_OPTION_BY_PATH:
+        # Build the same message again, with the option's name in place of the key's name.
         _, option_message, _ = _explain_value(violation, name=_LOGIN_OPTION_BY_PATH[violation.path])
     # These two keys only say where the password is, so typos in their values may be shown.
     secret = _may_be_password(violation) and violation.path[-1] not in ("password_env", "password_file")
@@ -293,7 +294,7 @@ def _explain_value(violation: Violation, name: str = "") -> tuple[str, str, str 
         message = f"version {value} is not supported; this release of clusterboot reads version 1"
         return "topology-version", message, "set version: 1, or upgrade clusterboot"
     is_node_list = isinstance(value, list) and spec in (keys.NODES, keys.MEMBERS)
-    if is_node_list and value:  # such a list is rejected only if it is empty or too long
+    if is_node_list and value:  # a rejected node list that is not empty must be too long
         noun = "nodes" if spec is keys.NODES else "members under 'retire'"
         message = f"{name} has {len(value):,} entries, but a topology can have at most {MAX_NODES:,} {noun}"
         return "topology-too-many-nodes", message, None
@@ -340,7 +341,7 @@ def _may_be_password(violation: Violation) -> bool:
     if spec is keys.SETTING or spec is keys.REPEATED_SETTING:
         # The path ends with the setting's name. If the value is in a list, an index follows that name.
         return any(may_be_secret(str(step)) for step in violation.path[-2:])
-    return spec is keys.SETTINGS
+    return spec is keys.SETTINGS  # text in place of the whole mapping, such as "requirepass secret"
 
 
 def _found_suffix(value: Any, span: Span) -> str:
@@ -359,7 +360,7 @@ def _found_suffix(value: Any, span: Span) -> str:
 
 
 def _value_hint(violation: Violation) -> str | None:
-    """Return a hint if YAML read the value differently from how it was meant."""
+    """Return a hint on how to write a wrong value, or None if it is unclear what the user meant."""
     value = violation.value
     spec = violation.spec
     text = violation.span.text

@@ -20,12 +20,12 @@ FIRST_QUERIES: tuple[Command, ...] = (("INFO",), CLUSTER_INFO)  # a run sends th
 CLUSTER_LINKS: Command = ("CLUSTER", "LINKS")  # since Redis 7.0
 INFO_REPLICATION: Command = ("INFO", "replication")
 COMMAND_STATS: Command = ("INFO", "commandstats")  # since Redis 7.0, the reply also lists subcommands
-INFO_PERSISTENCE: Command = ("INFO", "persistence")  # shows that Valkey is loading its data
+INFO_PERSISTENCE: Command = ("INFO", "persistence")  # shows whether a node is loading or saving its data
 # ROLE and DBSIZE provide the most important INFO fields when INFO is renamed or forbidden.
 ROLE: Command = ("ROLE",)
 DBSIZE: Command = ("DBSIZE",)
-# When a node cannot save its data and therefore rejects all writes, it also rejects PING (see processCommand
-# in the server's source).
+# PING also tests whether a node accepts writes. A node that rejects all writes because it cannot save its
+# data rejects PING too (see processCommand in the server's source).
 PING: Command = ("PING",)
 
 # Seconds between two polls.
@@ -96,11 +96,11 @@ async def ask_atomically(fleet: Asker, name: str, *commands: Command) -> list[Re
     # In a transaction, `replies` only say QUEUED, and the reply to EXEC lists the results.
     _, *replies, results = await fleet.ask(name, ("MULTI",), *commands, ("EXEC",))
     is_out_of_memory = any(isinstance(reply, Rejected) and reply.startswith("OOM") for reply in replies)
-    if is_out_of_memory:
+    if is_out_of_memory:  # the node has discarded the transaction, so send the commands without one
         return await fleet.ask(name, *commands)
     if not isinstance(results, list):
-        # EXEC replies with a list only if the transaction has run.
-        # If the node rejected MULTI, it ran the commands one by one, and `replies` has their real results.
+        # The transaction has not run. If the node rejected MULTI, it ran the commands one by one, and
+        # `replies` has their real results. If it refused to queue a command, `replies` has that error.
         return replies
     return [with_command(command, reply) for command, reply in zip(commands, results, strict=False)]
 

@@ -35,6 +35,7 @@ from clusterboot.wire.traffic import OnExchange, Recorder
 CONNECT_SECONDS = 3.0
 # A server closes a connection as idle only after at least this many seconds (see `_drop_if_closed`).
 _MIN_IDLE_SECONDS = 1.0
+# The time limit for testing whether a node still listens after it has closed a connection.
 _PROBE_SECONDS = 0.3
 # A node gets this long to answer even if the deadline has passed.
 _MIN_TIMEOUT_SECONDS = 0.05
@@ -53,7 +54,7 @@ class _Link:
         self.node = node
         self.lock = asyncio.Lock()
         self.connection: Connection | None = None
-        self.ip = ""  # empty until the first attempt to connect
+        self.ip = ""  # a numeric address or a Unix socket's path; empty until the first attempt to connect
         self.password = ""  # empty if the node has no password
         self.answered = False  # whether the node has ever replied
         self.asked_at = 0.0  # the loop time of the last request
@@ -135,6 +136,7 @@ class Fleet:
         link = self._links[name].sibling()
         recorder = None
         if self._on_exchange is not None:
+            # This recorder logs only the attempt to connect. `RawConnection` logs its own commands.
             recorder = Recorder(self._on_exchange, node=name, commands=(), clock=now)
         async with self._drop_on_failure(link, recorder):
             connection = await self._connect(link, recorder)
@@ -150,7 +152,7 @@ class Fleet:
             link.drop()
 
     def descriptors(self) -> list[int]:
-        """Return the file descriptors of the open connections."""
+        """Return the file descriptors of the open connections, except the extra ones of `ask_parallel`."""
         connections = [link.connection for link in self._links.values() if link.connection]
         return [connection.descriptor for connection in connections if not connection.closed]
 
@@ -356,6 +358,7 @@ class Fleet:
             tls = self._tls_arguments(node)
             connection = Connection(ip=ip, port=node.port, username=username, password=password, tls=tls)
             try:
+                # Pass no recorder here. The caller logs a failure only if all addresses have failed.
                 async with self._drop_on_failure(link):
                     link.connection = connection
                     await self._open(
@@ -439,6 +442,7 @@ class Fleet:
         return {"ssl": self.tls_context, "server_hostname": self.tls.server_name or node.host}
 
     async def _explain(self, error: Exception, link: _Link) -> Problem:
+        """Explain an error on `link`. If the node hung up, probe its port to narrow down the reason."""
         problem = failures.explain_failure(error, link.node, link.ip, self.tls)
         if problem.cause is not Cause.HUNG_UP or is_unix_socket(link.ip):
             return problem
@@ -454,6 +458,7 @@ class Fleet:
         return failures.hung_up_problem(link.node, link.ip, answered=link.answered)
 
     def _cap_timeout(self, seconds: float, link: _Link) -> float:
+        """Return `seconds`, or less if the deadline for the node's first reply comes sooner."""
         until_deadline = max(_MIN_TIMEOUT_SECONDS, self._deadline_of(link) - now())
         return min(seconds, until_deadline)
 
@@ -476,10 +481,9 @@ def _mark_error_as_seen(task: asyncio.Task[list[Reply]]) -> None:
 async def _drop_if_closed(link: _Link) -> None:
     """Drop a connection that the server closed for being idle, so that the caller reconnects.
 
-    A server closes a connection that has been idle for the time in its `timeout` setting, which is at least
-    1 s. So a closed connection is kept if the last request was more recent than that. It is also kept if the
-    port accepts no new connection. In both cases the next command fails, and `_explain` reports that the node
-    went down.
+    A closed connection counts as idle only if the last request was at least 1 s ago (the shortest `timeout`
+    that a server can have), and the port still accepts connections. Any other closed connection stays in
+    `link` on purpose, so that the next command fails and `_explain` reports that the node went down.
     """
     if now() - link.asked_at < _MIN_IDLE_SECONDS:
         return

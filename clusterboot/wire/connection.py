@@ -1,6 +1,6 @@
 """A single connection to a node. redis-py connects and authenticates, and `ReplyReader` reads the replies.
 
-A subclass of AbstractConnection opens the stream. The only private redis-py names that it uses are
+`Connection` subclasses redis-py's AbstractConnection. The only private redis-py names that it uses are
 `_connect`, `_host_error`, `_reader` and `_writer`. redis-py's parsers are unsuitable because they strip codes
 such as NOAUTH from error replies, close the connection on LOADING, and trust every declared length.
 """
@@ -38,9 +38,10 @@ from clusterboot.wire.tls import peer_certificates
 from clusterboot.wire.traffic import Recorder
 
 # A request that contains one of these commands gets higher limits for its replies (see `resp`). The commands
-# return key names, values, functions, clients or slot migrations. No server lets a client cap the size of
-# such a reply in bytes. A single key name or element may have 512 MB. MEMORY USAGE cannot predict the size,
-# because it only samples a value. A scan returns a compactly encoded value in one go.
+# return key names, values, functions, clients or slot migrations. A client cannot keep such replies small:
+# - No server lets a client cap their size in bytes, and a single key name or element may have 512 MB.
+# - MEMORY USAGE cannot predict their size, because it only samples a value.
+# - Even a scan returns a whole value in one go if the value is compactly encoded.
 _USER_DATA_COMMANDS = {
     "CLUSTER GETKEYSINSLOT",
     "SCAN",
@@ -69,7 +70,7 @@ class Connection(AbstractConnection):
     ) -> None:
         """Take a numeric address or the path of a Unix socket, and the TLS arguments of `open_connection`."""
         if not password:
-            username = None
+            username = None  # without a password, send no AUTH at all
         # The base class keeps the credentials, and its `connect` logs in with them.
         super().__init__(
             # Without a username, redis-py sends the old form of AUTH, which also works before Redis 6.
@@ -95,6 +96,7 @@ class Connection(AbstractConnection):
             self.streams = await asyncio.open_unix_connection(self._ip)
         elif self._tls:
             # Connect first and start TLS afterward, so that the caller knows which step timed out.
+            # The caller limits the time of both steps, so asyncio's own handshake timeout is turned off.
             tcp = await _connected_socket(self._ip, self._port)
             self.handshake_begun = True
             self.streams = await asyncio.open_connection(sock=tcp, ssl_handshake_timeout=inf, **self._tls)
@@ -255,8 +257,8 @@ async def exchange(
 def _returns_user_data(commands: Sequence[Command]) -> bool:
     """Return whether any of the commands is in `_USER_DATA_COMMANDS`."""
     # A command's name has at most two words, so commands with the same first two words need only one lookup.
-    # Leave out filtered commands. Each MiB of user data extends the timeout, and a filtered reply has no size
-    # limit, so it could extend the timeout forever.
+    # A filtered command never counts as user data. Its reply has no size limit, and each MiB of user data
+    # extends the timeout, so the reply could extend the timeout forever.
     distinct_starts = {command[:2] for command in commands if type(command) is not FilteredCommand}
     for start in distinct_starts:  # noqa: SIM110 - a generator would add a call for each key
         if command_name(start) in _USER_DATA_COMMANDS:

@@ -23,7 +23,8 @@ from clusterboot.wire.tls import ssl_reason
 
 # Timeouts below this many seconds may be too short for a healthy node that is far away or on a busy host.
 _SHORT_TIMEOUT_SECONDS = 1.0
-# How to describe each failed address when a host has several.
+# Each of these causes means that no connection was made. If all of a host's addresses fail that way, the
+# message shows one of these texts for each address.
 _NO_CONNECTION_TEXTS = {
     Cause.NOT_LISTENING: "nothing is listening",
     Cause.TIMED_OUT: "no answer",
@@ -54,6 +55,9 @@ def explain_failure(error: BaseException, node: Node, ip: str, tls: Tls | None) 
     """Explain an exception from redis-py, the network or the reply reader.
 
     `ip` is the address that was tried. It is empty if no address has been tried yet.
+
+    A closed connection is explained as if the node had never answered. `client.Fleet` knows whether the node
+    has answered, and refines that problem for TCP connections.
     """
     chain = _exception_chain(error)
     # A TLS error takes precedence over network errors, wherever it is in the chain.
@@ -78,7 +82,7 @@ def _network_problem(exception: BaseException, node: Node, ip: str, tls: Tls | N
         return hung_up_problem(node, ip, answered=False)
     if isinstance(exception, TimeoutError):  # the kernel timed out an established connection
         return connect_timeout_problem(node, ip, seconds=None)
-    if isinstance(exception, ValueError):
+    if isinstance(exception, ValueError):  # the reply is not valid RESP2
         hint = "check the host and port. If the server requires TLS, add 'tls' to the topology"
         return _problem("not-redis", "answers, but not like a Redis or Valkey server.", node, hint, ip)
     if isinstance(exception, OSError) and exception.errno is not None:
@@ -111,6 +115,7 @@ def _handshake_problem(error: ssl.SSLError, node: Node, tls: Tls | None) -> Prob
         if tls and tls.min_version:
             minimum_note = f" (tls.min_version is {tls.min_version})"
         hint = "lower tls.min_version, or allow more versions in the server's tls-protocols"
+        # `_problem` puts the node's name in front of the text: "NODE and clusterboot have no ...".
         text = f"and clusterboot have no TLS version in common{minimum_note}."
         return _problem("tls-version", text, node, hint)
     # Before TLS 1.3, there is no separate alert for a missing client certificate.
@@ -190,11 +195,10 @@ def _exception_chain(error: BaseException) -> list[BaseException]:
 
 def hung_up_problem(node: Node, ip: str, *, answered: bool) -> Problem:
     """Return the problem for a node that closed the connection. `answered` says if the node ever replied."""
-    # If the node never answered, the hint names two causes that cannot be told apart. Redis 6.2, Redis 7.0
-    # and Valkey 9.1 close the connection without a reply when a client connects to the bus port. They do the
-    # same when a client connects to a TLS port without TLS.
     hint = "check its log"
     if not answered:
+        # The hint names two causes that cannot be told apart. Redis 6.2, Redis 7.0 and Valkey 9.1 close the
+        # connection without a reply when a client connects to the bus port, or to a TLS port without TLS.
         hint = "if the server requires TLS and the topology lacks it, add 'tls: {ca: ca.pem}' with your CA's "
         hint += "file. Otherwise check its log and the port number. A bus port closes client connections"
     return _problem("connection-lost", "closed the connection.", node, hint, ip)
@@ -332,9 +336,10 @@ def _format_address(node: Node, ip: str) -> str:
 
 
 def _problem(code: str, text: str, node: Node, hint: str, ip: str | None = None) -> Problem:
-    """Return a problem whose message starts with the node's name and, if `ip` is given, the address tried.
+    """Return a problem whose message is a subject followed by `text`.
 
-    If `ip` is empty, the message shows only the address from the topology.
+    If `ip` is None, the subject is only the node's name. Otherwise the subject also has the node's address
+    from the topology and, unless `ip` is `_ADDRESS_WITHOUT_IP`, the IP address that was tried.
     """
     subject = node.name
     if ip is not None:
