@@ -15,7 +15,7 @@ _INTEGER = ord(":")
 _STATUS = ord("+")
 _ERROR = ord("-")
 _KINDS_WITH_LENGTH = (_STRING, _LIST)
-# This stands in for the length of a value that has only one line. A string or a list with this length is nil.
+# The length to use for an integer, a status or an error. Like nil, these values have only one line.
 _NO_BODY = -1
 # Lists may be nested this deep. That leaves room for the reply to COMMAND, which has ten levels.
 _MAX_DEPTH = 16

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Literal, NamedTuple
 
-_NO_KEY = "{no-such-key}"
+_NO_KEY = "{no-such-key}"  # a key for probes, which is assumed not to exist
 # These keys are in different slots, so servers reject any command that names both.
 _TWO_KEYS = f"{_NO_KEY} {{nor-this-one}}"
 
@@ -25,7 +25,7 @@ class Spec(NamedTuple):
 
     `probe` holds arguments that test whether the user may run the command. With these arguments, the command
     changes nothing, whatever the server's state. The server first checks the argument count and the
-    permission. Then it rejects the arguments or finds nothing to act on.
+    permission. Then it rejects the arguments or finds nothing to act on. An "x" is a meaningless argument.
 
     `rules` holds the ACL rules that allow the command. It is empty if the command's own rule is enough.
     """
@@ -73,6 +73,7 @@ _TABLE = {
     "RESTORE-ASKING": Spec(probe="x x x"),
     "RESTORE": Spec(probe=f"{_NO_KEY} x x", rules=("+restore", "~*")),
     "REPLCONF": Spec(rules=("+psync", "+replconf")),
+    # This probe starts no failover, because its replication ID matches no server.
     "PSYNC": Spec(probe="only-a-permission-check 0 FAILOVER", rules=("+psync", "+replconf")),
     "COMMAND COUNT": Spec("all", probe="", rules=("+command",)),
     "PEXPIRE, PEXPIREAT": Spec(probe=f"{_NO_KEY} x"),

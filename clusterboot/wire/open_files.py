@@ -12,7 +12,7 @@ _OTHER_FILES = 100
 
 
 def raise_nofile_limit(connections: int) -> None:
-    """Raise the soft limit on open files as far as needed. Raises NodeFailed if the hard limit is too low."""
+    """Increase the soft limit on open files as needed. Raises NodeFailed if the hard limit is too low."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     needed = connections + _OTHER_FILES
     if soft == resource.RLIM_INFINITY or soft >= needed:

@@ -17,7 +17,7 @@ _TICK_SECONDS = 0.5
 
 @contextmanager
 def call_after_pauses(callback: Callable[[float], None]) -> Iterator[None]:
-    """Call `callback` after each pause, before the overdue timers fire. It gets the seconds of the pause."""
+    """After each pause, call `callback` with the pause's length in seconds, before overdue timers fire."""
     loop = asyncio.get_running_loop()
     timer: asyncio.TimerHandle
 
@@ -25,7 +25,7 @@ def call_after_pauses(callback: Callable[[float], None]) -> Iterator[None]:
         nonlocal timer
         now = loop.time()
         late_seconds = now - timer.when()
-        timer = loop.call_at(now + _TICK_SECONDS, tick)
+        timer = loop.call_at(now + _TICK_SECONDS, tick)  # schedule the next tick
         if late_seconds > _TICK_SECONDS:
             callback(late_seconds)
 
@@ -44,7 +44,7 @@ async def timeout_without_pauses(seconds: float, latest: float = inf) -> AsyncIt
         end = limit.when()  # `limit` is set below, before any timer can fire
         if end is None or limit.expired():
             return
-        if end < latest:
+        if end < latest:  # never shorten a limit that already ends after `latest`
             limit.reschedule(min(end + paused_seconds, latest))
 
     with call_after_pauses(extend):

@@ -24,11 +24,12 @@ async def missing_permissions(
 
     Raises NodeFailed if a node does not answer.
     """
-    optional_probes = list(extra_probes)
+    all_probes = list(extra_probes)
     required_probes = [(node, acl_probe(command_name(planned))) for node, planned in commands]
     must_support = set(required_probes)
+    all_probes += required_probes
     probes_by_node: defaultdict[str, list[Command]] = defaultdict(list)
-    for node, probe in dict.fromkeys(optional_probes + required_probes):  # drops duplicates, keeps the order
+    for node, probe in dict.fromkeys(all_probes):  # drops duplicates, keeps the order
         probes_by_node[node].append(probe)
     requests = [fleet.ask(node, *probes) for node, probes in probes_by_node.items()]
     replies_per_node = await asyncio.gather(*requests)

@@ -120,21 +120,21 @@ async def write_chunks(
     writer.write(data[start:])
 
 
-def _bulk_pieces(size: int, lines: Iterable[bytes]) -> list[bytes]:
+def _take_string_lines(size: int, lines: Iterable[bytes]) -> list[bytes]:
     """Take the lines of one string from `lines`. The string has `size` bytes, including its line breaks.
 
     If `lines` ends too early, the result is only the start of the string.
     """
-    pieces = []
+    taken = []
     taken_size = -2  # the loop adds 2 for the \r\n before each line, but the first line has none before it
     for line in lines:
-        pieces.append(line)
+        taken.append(line)
         taken_size += 2 + len(line)
         if taken_size >= size:
             break
     if taken_size > size:
         raise ValueError("string is longer than its declared length")
-    return pieces
+    return taken
 
 
 class RawConnection:
@@ -251,7 +251,7 @@ class RawConnection:
             unsent = self._unsent_bytes()
             if unsent != previously_unsent:
                 on_progress()
-            timer = loop.call_later(_SEND_POLL_SECONDS, poll, unsent)
+            timer = loop.call_later(_SEND_POLL_SECONDS, poll, unsent)  # schedule the next poll
 
         timer = loop.call_later(_SEND_POLL_SECONDS, poll, 0)  # the queue starts out empty
         try:
@@ -346,7 +346,7 @@ class RawConnection:
         Returns the unparsed data, the minimum number of bytes that the next reply still needs, and the number
         of extra replies to expect. Extra replies come from lists, because each item counts as a reply.
 
-        A number of bytes that is 0 or less means that a string is longer than its declared length.
+        If a string is longer than its declared length, the number of needed bytes is 0 or less.
         """
         # Two shortcuts: the data has only OKs, or only numbers.
         if data.startswith(_OK):
@@ -384,12 +384,12 @@ class RawConnection:
             # `line` is the header of a string. Usually the next line holds the whole string.
             value = next(lines, None)
             if value is None or len(value) != size:  # the string has line breaks or is incomplete
-                string_lines = lines if value is None else chain((value,), lines)
-                pieces = _bulk_pieces(size, string_lines)
-                value = b"\r\n".join(pieces)
-                # Even an empty string has one line, so a string without any pieces is incomplete too.
-                if not pieces or len(value) < size:
-                    rest = b"\r\n".join([line, *pieces, partial_line])
+                lines_after_header = lines if value is None else chain((value,), lines)
+                string_lines = _take_string_lines(size, lines_after_header)
+                value = b"\r\n".join(string_lines)
+                # Even an empty string has one line, so a string without any lines is incomplete too.
+                if not string_lines or len(value) < size:
+                    rest = b"\r\n".join([line, *string_lines, partial_line])
                     full_size = len(line) + 2 + size + 2  # the header and the string, each with its \r\n
                     return rest, full_size - len(rest), extra_reply_count
             replies.append(value)
@@ -463,6 +463,7 @@ class RawConnection:
             self._writer.write(encode_command(b"REPLCONF", b"ACK", b"0"))
 
     def _expect(self, prefix: bytes, line: bytes) -> None:
+        """Raise an error unless `line`, which is part of the reply to PSYNC, starts with `prefix`."""
         if line.startswith(b"-"):
             rejected = self._line_reply("PSYNC", line)
             raise_errors(self.node, rejected)

@@ -104,8 +104,8 @@ _KNOWN_ERRORS = {
     "busy": (r"BUSY\b", "{node} is busy and accepts no other commands: {text}", "wait for it{or_kill}"),
 }
 _KILL_HINT = ", or run '{}' on it, which works if the script has not written anything"
-# This command line is shown below the hint. It is not offered to scripts as a command to run, because it
-# would overwrite an existing masterauth.
+# This command line is shown below the hint for "auth-required", which ends in "and run:". The line is not
+# offered to scripts as a command to run, because it would overwrite an existing masterauth.
 _SET_MASTERAUTH = call_line(names=(), command='CONFIG SET masterauth "${REDIS_PASSWORD:?}"')
 _EXTRA_LINES = {"auth-required": (_SET_MASTERAUTH,)}
 # Matches NOPERM, including the form that EXEC uses: "EXECABORT Transaction discarded because of: NOPERM …".
@@ -124,8 +124,9 @@ _UNSAFE_PARTS = re.compile(
 _DENIED_ACCESS = re.compile(r"permissions to access .*?\b(key|channel|database)")
 _ACCESS_RULES = {"key": ("~*",), "channel": ("&*",), "database": ("alldbs",)}
 
-# Errors that may be harmless. "Unknown node" means that gossip has not arrived yet. "Already busy" and
-# "already non-zero" mean that another run made the change first. LOADING means that the node restarted.
+# Errors that may be harmless. LOADING means that the node restarted. "Unknown node" means that gossip has not
+# arrived yet. The other errors suggest that the step was based on an outdated state, for example because
+# another run made the change first.
 _TRANSIENT = re.compile(
     r"LOADING\b|(?i:ERR (unknown node"
     r"|slot \d+ is already busy"
@@ -283,6 +284,7 @@ def explain_reply(reply: Rejected, node: str) -> Problem:
         kind = Kind.SETSLOT_REFUSED
     hint = "fix this on the node, then rerun the same command to resume"
     message = f"{node} refused {reply.command}: {shown}"
+    # Only a retryable error is known to clear. Despite its name, `reply.transient` does not promise that.
     lasting = Lasting.TRANSIENT if reply.retryable else Lasting.MAY_CLEAR
     return node_problem("refused", message, node, hint=hint, kind=kind, lasting=lasting)
 

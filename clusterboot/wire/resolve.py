@@ -47,7 +47,7 @@ async def resolve(host: str, port: int) -> tuple[str, ...]:
             outcome = tuple(dict.fromkeys(ips))  # drops duplicates, and keeps the order
         except OSError as error:
             outcome = error
-        except UnicodeError as error:
+        except UnicodeError as error:  # the name is malformed, for example with a part that is too long
             outcome = socket.gaierror(str(error))
         with suppress(RuntimeError):  # the loop may be closed by now
             loop.call_soon_threadsafe(deliver, outcome)
@@ -78,7 +78,7 @@ async def resolve_announced(
         try:
             async with asyncio.timeout_at(deadline):
                 addresses = await resolve(host, node.port)
-        except OSError as error:
+        except OSError as error:  # including TimeoutError
             # Only a name from the topology must resolve here. If the name comes from the node's settings, it
             # is enough that the other nodes can resolve it.
             if is_from_topology:
@@ -102,7 +102,10 @@ async def resolve_announced(
 
 
 def _ip_for_other_nodes(addresses: tuple[str, ...], reached_ip: str) -> str:
-    """Choose among the `addresses` of a node's announced name. The node has answered at `reached_ip`."""
+    """Choose among the `addresses` of a node's announced name. The node has answered at `reached_ip`.
+
+    `reached_ip` is the first choice if the name resolves to it, and the fallback if no address is usable.
+    """
     if reached_ip in addresses:
         return reached_ip
     for ip in addresses:

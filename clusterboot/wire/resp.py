@@ -151,7 +151,7 @@ class ReplyReader:
         return strings
 
     def read_buffered(self, limit: int) -> list[Reply]:
-        """Return up to `limit` replies that are already in the buffer. Stops at the first error or list.
+        """Return up to `limit` replies that are already in the buffer. Stops before an error, a list or nil.
 
         This is the fast path for nearly all replies. Awaiting thousands of them one by one would dominate the
         run time.
@@ -217,6 +217,7 @@ class ReplyReader:
                 else:
                     self._bytes_left += len(line) + 1  # refund the dropped line and its \n
         await self._read_exactly(2)  # skip the final \r\n
+        # Any text after the last line break is kept without being filtered.
         return _decode("\n".join([*matches, partial_line]))
 
     async def _read_exactly(self, length: int) -> str:

@@ -20,7 +20,7 @@ from clusterboot.topology import Tls
 _MAX_FILE_BYTES = 16 * 2**20
 _VERSION_BY_NAME = {"1.2": ssl.TLSVersion.TLSv1_2, "1.3": ssl.TLSVersion.TLSv1_3}
 _PEM_CERTIFICATE = b"-----BEGIN CERTIFICATE-----"
-_PEM_KEY = b"PRIVATE KEY-----"
+_PEM_KEY = b"PRIVATE KEY-----"  # only the end of the label, because the start varies with the type of key
 
 
 def tls_context(tls: Tls) -> ssl.SSLContext:
@@ -51,6 +51,7 @@ def tls_context(tls: Tls) -> ssl.SSLContext:
         def load_cert_and_key() -> None:
             context.load_cert_chain(certfile=cert, keyfile=key, password=refuse_to_ask)
 
+        # OpenSSL loads both files in one call, and any error is reported for the key file.
         _load(load_cert_and_key, setting="key", path=key)
     return context
 

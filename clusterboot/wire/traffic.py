@@ -128,6 +128,7 @@ def _visible_word_count(command: Command) -> int:
         return len(command)
     if name == "MIGRATE" and "KEYS" in command:
         before_keys = command[: command.index("KEYS")]
+        # Skip a `Login`. Its text is only a node's name, which could happen to be "auth".
         plain_words = [word.upper() for word in before_keys if not isinstance(word, Login)]
         has_password = "AUTH" in plain_words or "AUTH2" in plain_words
         if not has_password:
@@ -150,8 +151,8 @@ def redact_reply(command: Command, reply: Reply) -> str:
         has_only_strings = len(words) == len(reply)
         return _redact_settings(words) if has_only_strings else _size_placeholder(reply)
     if name == "EXEC" and isinstance(reply, list):
-        # clusterboot uses transactions only to read and change settings.
-        # So each result in the list is redacted like a reply to CONFIG GET.
+        # The commands of the transaction are unknown here. A result may contain settings, so each result is
+        # redacted like a reply to CONFIG GET.
         return ", ".join(redact_reply(("CONFIG", "GET"), result) for result in reply)
     noun = "key" if name == "CLUSTER GETKEYSINSLOT" else "item"
     return _size_placeholder(reply, noun)
