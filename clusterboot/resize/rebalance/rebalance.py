@@ -120,6 +120,7 @@ class Rebalance(NoRebalance):
         self._unserved_task: asyncio.Future[Mapping[str, int]] | None = None
 
     def _report(self, event: Event) -> None:
+        """Pass on an event from the mover, and keep the run's completed steps and move totals up to date."""
         if isinstance(event, StepDone):
             self._run.actor.done.append(event)
         if isinstance(event, Warned):
@@ -140,7 +141,7 @@ class Rebalance(NoRebalance):
         return (problem for problem in warnings if self._run.dry_run or problem.kind not in _FIXABLE_KINDS)
 
     def gets_slots_back(self, view: View, unserved_keys: Mapping[str, int]) -> bool:
-        """Return whether a node is known to have keys in slots that it does not own."""
+        """Return whether a node may get slots back, because it has keys in slots that it does not own."""
         return view.name in unserved_keys or bool(view.me.importing)
 
     async def take_over_goal(self) -> Goal | None:
@@ -268,7 +269,7 @@ class Rebalance(NoRebalance):
             return
         successors = (view for view in views.primaries if view.me.importing and was_promoted(view))
         if any(claims_abandoned_imports(view) for view in successors):
-            return  # leave the slots open: the target that a successor replaced may be unreachable
+            return  # a target has failed over, and its slots must stay open while it may be unreachable
         reachable_nodes = tuple(node for node in listed.nodes if node.name in views)
         reachable = listed._replace(nodes=reachable_nodes)
         if preflight.node_refusals(reachable, views, away_ids.values()):
@@ -299,8 +300,9 @@ class Rebalance(NoRebalance):
             goal = await self._settle(goal, unserved_keys={})  # with None, it would count them right now
         else:
             goal = await self._settle(goal, self._unserved)
-        knowing_only_themselves = (name for name, view in goal.views.items() if len(view.peers) == 1)
-        self._mover.joined = frozenset(knowing_only_themselves)
+        # A node that still knows only itself will have joined by the time the mover runs.
+        about_to_join = (name for name, view in goal.views.items() if len(view.peers) == 1)
+        self._mover.joined = frozenset(about_to_join)
         return goal
 
     async def _count_unserved_later(self, views: Views) -> Mapping[str, int]:
@@ -323,7 +325,7 @@ class Rebalance(NoRebalance):
             run.report(Note("slots are moving: waiting for the move to finish"))
         if unserved_keys:
             run.report(Note("clients cannot reach some keys: checking whether another tool is moving slots"))
-        self._mover.joined = frozenset()
+        self._mover.joined = frozenset()  # from here on, even a new member may have flags from a move
         had_work = await settle_slots(
             run.fleet, run.names, goal.views, self._mover, unserved_keys, run.served
         )
@@ -382,6 +384,7 @@ class Rebalance(NoRebalance):
         run = self._run
         stage = goal.stages[0]
         if self._unserved_task is not None:
+            # `begin` started to count keys in the background. Deal with the result before the stage runs.
             task = self._unserved_task
             self._unserved_task = None
             unserved_keys = None
@@ -419,7 +422,8 @@ class Rebalance(NoRebalance):
             return await self._settle(goal)
         goal = await poll_goal(run)
         self.unfinished = None
-        # A failover may have left keys on a node that does not own their slots.
+        # Settle again if a node has keys but no slots, or if a failover may have left keys on a node that
+        # does not own their slots.
         unsettled = self._mover.failed_over or open_slots.slotless_nodes_with_keys(goal.views)
         if unsettled:
             return await self._settle(goal)
@@ -429,8 +433,8 @@ class Rebalance(NoRebalance):
         """Record what is left if the run ends here. The first of `stages` has moved `moved` slots."""
         self.unfinished = unfinished_problem(stages, moved)
         is_last_stage = len(stages) == 1
-        is_stage_moved = moved > 0 and moved == slot_count(stages[0])
-        self.all_moved = is_last_stage and is_stage_moved
+        has_moved_all_slots = moved > 0 and moved == slot_count(stages[0])
+        self.all_moved = is_last_stage and has_moved_all_slots
 
     async def _refusal_causes(self, refused: Refused, views: Views) -> Sequence[Problem]:
         """Return the problems that best explain why a stage was refused."""
@@ -457,7 +461,7 @@ class Rebalance(NoRebalance):
         elif isinstance(first_step, Replicate):
             steps = _replicate_steps(stage)
             for step in steps:
-                self._saves.note_received(step.node)
+                self._saves.note_received(step.node)  # it gets its new shard's keys in the sync
             progress = run.deadline.note_progress
             boosted = run.request.boost and run.topology.boost
             await move_replicas(run.fleet, run.actor, run.boost, steps, views, progress, skip_delay=boosted)

@@ -35,7 +35,7 @@ from clusterboot.wire.ask import FAST_POLL_SECONDS, POLL_SECONDS, Asker, now
 from clusterboot.wire.replies import Command, Reply
 
 # If the cluster has Valkey nodes, a removal is done only after no node has listed the removed nodes for this
-# many seconds, because they could rejoin (see above).
+# many seconds. Until then, a removed node could still rejoin (valkey#2788).
 _QUIET_SECONDS = 1.0
 # A retiring node counts as unused once it has redirected no client for this many seconds.
 _IDLE_SECONDS = 3.0
@@ -102,6 +102,7 @@ async def retire(run: Run, servers: RetiredServers, steps: Iterable[Step]) -> tu
         elif disks:
             # Stop the servers now, without waiting for `quiet_seconds`. Clients fail until the servers stop.
             await servers.empty_and_stop(disks)
+            # Stop looking at the servers that `empty_and_stop` has just marked as away.
             current_ids = {name: current_ids[name] for name in current_ids if name not in run.members.away}
             disks = {}
             start = now()
@@ -130,7 +131,10 @@ async def _wait_until_idle(run: Run, names: Collection[str], views: Views) -> bo
 
 
 def _split_members(run: Run, steps: Iterable[Step]) -> tuple[list[Leaver], list[str]]:
-    """Return the members that `steps` remove, and the names of the other members, which may retire later."""
+    """Return the members that `steps` remove (running nodes first), and the names of the staying members.
+
+    A staying member may still retire in a later stage.
+    """
     ids = {step.id for step in steps if isinstance(step, Forget | Reset)}
     leavers = [leaver for leaver in run.members.leaving.leavers if leaver.id in ids]
     leaver_names = {leaver.name for leaver in leavers}
@@ -180,7 +184,7 @@ def _removal_refusals(staying: Sequence[str], leavers: Sequence[Leaver], views: 
     staying_ids = {views[name].id for name in staying}
     for leaver in _running_leavers(leavers):
         name = leaver.name
-        view = views[leaver.name]
+        view = views[name]
         was_reset = view.id != leaver.id
         if was_reset or _is_alone(view):
             continue
@@ -235,13 +239,13 @@ async def _forget(
         if name not in views:
             continue
         view = views[name]
-        for node_id, peer in names_by_id.items():
-            # A node cannot forget itself or its own primary, so skip these IDs. A node whose primary is
-            # retiring is retiring too.
+        for node_id, retiring_name in names_by_id.items():
+            # A node cannot forget itself or its own primary. Skipping these IDs does no harm, because such a
+            # node is retiring too, and will be reset.
             if node_id in (view.id, view.me.primary_id):
                 continue
             if view.line_for(node_id) is not None:
-                steps.append(Forget(node=name, peer=peer, id=node_id))
+                steps.append(Forget(node=name, peer=retiring_name, id=node_id))
     await actor.send(steps, views)
     failures = [actor.unreachable[name] for name in staying if name in actor.unreachable]
     if failures:
@@ -253,12 +257,13 @@ async def _reset(
 ) -> dict[str, str]:
     """Reset the nodes in `ids`, which maps names to IDs. Return the new ID of each node that was reset.
 
-    Replicas go first. A node that does not answer is retried after the next look. Raises NodeFailed if a node
-    rejects the reset. Before a node's first reset, its persistence state is added to `disks`.
+    If a replica and its primary are both in `ids`, the replica goes first. A node that does not answer is
+    retried after the next look. Raises NodeFailed if a node rejects the reset. Before a node's first reset,
+    its persistence state is added to `disks`.
     """
     new_ids: dict[str, str] = {}
 
-    async def reset(name: str) -> None:
+    async def reset_node(name: str) -> None:
         try:
             disk = await write_disks.read_persistence(fleet, views[name])
         except NodeFailed:
@@ -279,10 +284,10 @@ async def _reset(
             new_ids[name] = str(new_id)
 
     replicas = [name for name in ids if views[name].me.primary_id in ids.values()]
-    replica_resets = [asyncio.ensure_future(reset(name)) for name in replicas]
+    replica_resets = [asyncio.ensure_future(reset_node(name)) for name in replicas]
     if replica_resets:
         await asyncio.wait(replica_resets, timeout=_REPLICA_RESET_SECONDS)
-    other_resets = [reset(name) for name in ids if name not in replicas]
+    other_resets = [reset_node(name) for name in ids if name not in replicas]
     await asyncio.gather(*replica_resets, *other_resets)
     return new_ids
 

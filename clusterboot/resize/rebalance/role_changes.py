@@ -44,6 +44,7 @@ _STALL_SECONDS = 60.0
 _SYNC_COUNTERS = ("master_sync_read_bytes", "loading_loaded_bytes")
 # Max bytes that a replica may lag when it is asked to take over. Clients are paused until it catches up.
 _MAX_LAG_BYTES = 1_000_000
+# Max seconds to wait until a replica is in sync and within that lag.
 _LAG_SECONDS = 10.0
 # Max seconds for `send_or_fail` to retry a rejected step. A node may not know its new primary yet.
 _SEND_SECONDS = 10.0
@@ -186,13 +187,15 @@ async def _wait_or_fail(check: Callable[[], Awaitable[str | None]], step: Failov
 
 async def _lag_reason(fleet: Asker, step: Failover) -> str | None:
     """Return why a replica is not ready to take over, or None if it is."""
-    replica, primary = await asyncio.gather(
+    replica_info, primary_info = await asyncio.gather(
         read_replication(fleet, step.node), read_replication(fleet, step.peer)
     )
     # Check that the replica still follows this primary. A replica takes over whichever shard it is in by now.
-    if not is_in_sync_with(replica, primary):
+    if not is_in_sync_with(replica_info, primary_info):
         return f"{step.node} is not in sync with {step.peer}"
-    lag = to_int(primary.get("master_repl_offset", "")) - to_int(replica.get("slave_repl_offset", ""))
+    primary_offset = to_int(primary_info.get("master_repl_offset", ""))
+    replica_offset = to_int(replica_info.get("slave_repl_offset", ""))
+    lag = primary_offset - replica_offset
     return f"{step.node} is {lag} bytes behind {step.peer}" if lag > _MAX_LAG_BYTES else None
 
 
@@ -211,9 +214,12 @@ async def _is_replica(fleet: Asker, name: str) -> bool:
 
 
 async def _disagreement(fleet: Asker, views_before: Views, step: Failover) -> str | None:
-    """Return None once all nodes see the failover and the old primary is in sync, or else the reason."""
-    new_id = views_before[step.node].id
-    old_id = views_before[step.peer].id
+    """Return why a failover is incomplete, or None once all nodes see it and the old primary is in sync.
+
+    Raises NodeFailed if the failover has been undone.
+    """
+    promoted_id = views_before[step.node].id
+    demoted_id = views_before[step.peer].id
     look = await look_at(fleet, views_before)
     if look.away:
         problem = next(iter(look.away.values()))
@@ -225,11 +231,11 @@ async def _disagreement(fleet: Asker, views_before: Views, step: Failover) -> st
         hint = _retry_hint(views_before[step.node], scope="replica")
         raise NodeFailed.of("failover-undone", message, node=step.node, hint=hint)
     for name, view in look.views.items():
-        new = view.line_for(new_id)
-        old = view.line_for(old_id)
-        knows_new_primary = new is not None and not new.is_replica
-        knows_new_replica = old is not None and old.primary_id == new_id and not old.slots
-        if not knows_new_primary or not knows_new_replica:
+        promoted = view.line_for(promoted_id)
+        demoted = view.line_for(demoted_id)
+        sees_promotion = promoted is not None and not promoted.is_replica
+        sees_demotion = demoted is not None and demoted.primary_id == promoted_id and not demoted.slots
+        if not sees_promotion or not sees_demotion:
             return f"{name} does not yet know that {step.node} took over from {step.peer}"
     if not look.views[step.peer].in_sync:
         return f"{step.peer} is not in sync with {step.node}, its new primary"
@@ -260,6 +266,7 @@ async def move_replicas(
     sync makes no progress.
     """
     migrants = _possible_migrants(steps, views)
+    # In each call of `borrow` below, True turns the named feature off.
     await boost.borrow(migrants, migration=True)
     moved: set[str] = set()
     steps_by_primary = group_pairs((step.primary, step) for step in steps)
@@ -274,13 +281,13 @@ async def move_replicas(
         is_only_new_replica = len(names) + len(followers) == 1
         has_default_delay = views[primary].config.get(SYNC_DELAY) == DEFAULTS[SYNC_DELAY]
         if skip_delay and is_only_new_replica and has_default_delay:
-            # Pin migration too. The mark is valid only while some setting has its pinned value
-            # (`nodes/borrowed`), and the user may change the sync delay to put syncs on hold.
+            # Turn off migration too, only to keep the node's mark valid. A mark needs at least one setting
+            # with its pinned value (`nodes/borrowed`), and the user may change the sync delay to hold syncs.
             await boost.borrow([primary], sync_delay=True, migration=True)
         await send_or_fail(actor, group, views)
         await asyncio.gather(*(_wait_for_sync(fleet, step, views[primary], progress) for step in group))
         await boost.revert_borrowed([*names, primary])
-        # The revert has also unpinned the moved replicas, so pin the possible migrants again.
+        # The revert has also turned migration back on for the moved replicas, so turn it off again.
         moved_migrants = [name for name in names if name in migrants]
         await boost.borrow(moved_migrants, migration=True)
 
@@ -305,7 +312,7 @@ def _possible_migrants(steps: Sequence[Replicate], views: Views) -> list[str]:
         return []
     migrants = set(moving)
     for primary_id, names in replicas_by_primary_id.items():
-        if len(names) > 1 or primary_id in target_ids:
+        if len(names) > 1 or primary_id in target_ids:  # the shard has several replicas, or is getting more
             migrants.update(names)
     # Skip the nodes that deny CONFIG, because no setting can be borrowed there. Their `config` is empty.
     return [name for name, view in views.items() if view.config and name in migrants]
@@ -393,8 +400,8 @@ async def wait_for_resync(fleet: Asker, replica: View, views: Views, helper: Hel
     async def is_syncing() -> bool:
         reason, stage, counters = await _sync_state(fleet, step, primary)
         deadline.note_progress(*counters, key=stage)
-        fields = await read_replication(fleet, primary.name)
-        same_history = fields.get("master_replid") == primary.info.get("master_replid")
+        primary_info_now = await read_replication(fleet, primary.name)
+        same_history = primary_info_now.get("master_replid") == primary.info.get("master_replid")
         if stage == "elsewhere" or not same_history:
             return False
         return reason is not None and not deadline.expired
@@ -407,7 +414,7 @@ async def wait_for_resync(fleet: Asker, replica: View, views: Views, helper: Hel
     async with revert_on_failure(boost, same_error):
         with suppress(NodeFailed):
             if await is_syncing():
-                await boost.borrow([replica.name], stale_reads=True)
+                await boost.borrow([replica.name], stale_reads=True)  # turns stale reads off
                 await poll_while(is_syncing)
         with suppress(NodeFailed):  # if the revert fails, the caller's `up` finds the mark and reverts it
             # Allow reads again even if the replica has not synced, because the next look must read its keys.

@@ -54,7 +54,7 @@ _MAX_KEY_CHARS = 100
 # Seconds spent finding the hottest key.
 _HOTKEYS_SECONDS = 2
 _INFO_MEMORY: Command = ("INFO", "memory")
-_HOTKEYS: Command = ("HOTKEYS", "GET")  # since Redis 8.6
+_HOTKEYS_GET: Command = ("HOTKEYS", "GET")  # since Redis 8.6
 
 
 async def read_contents(fleet: Asker, owners: Sequence[View], by: Balance) -> SlotUsage:
@@ -73,7 +73,7 @@ async def read_contents(fleet: Asker, owners: Sequence[View], by: Balance) -> Sl
         memory.update(node.sizes)
         for counts in node.keys.values():
             keys.update(counts)
-            if node.has_total:
+            if node.has_total:  # its sizes come from MEMORY USAGE, which omits the overhead
                 memory.update({slot: overhead * key_count for slot, key_count in counts.items()})
     return SlotUsage(by=by, keys=keys, memory=memory)
 
@@ -152,15 +152,15 @@ async def describe_top_key(
 async def _hottest_key(fleet: Asker, name: str, slot: int) -> str:
     """Return the key in a slot that currently uses the most CPU time, or "" if the server cannot tell."""
     options = f"METRICS 1 CPU COUNT 1 DURATION {_HOTKEYS_SECONDS} SLOTS 1 {slot}".split()
-    [earlier_results] = await fleet.ask(name, _HOTKEYS)
+    [earlier_results] = await fleet.ask(name, _HOTKEYS_GET)
     if earlier_results is not None:
-        return ""  # either the server has a user's HOTKEYS results, which must be kept, or it is too old
+        return ""  # the reply is a user's results, which must be kept, or an older server's error
     [started] = await fleet.ask(name, ("HOTKEYS", "START", *options))
     if started != "OK":
         return ""
     try:
         await asyncio.sleep(_HOTKEYS_SECONDS)
-        [hottest] = await fleet.ask(name, _HOTKEYS)
+        [hottest] = await fleet.ask(name, _HOTKEYS_GET)
     finally:
         await fleet.ask(name, ("HOTKEYS", "STOP"), ("HOTKEYS", "RESET"))
     # The reply has a single result. The result's last field lists the keys by CPU time, highest first.
@@ -234,6 +234,7 @@ async def _sample_node(fleet: Asker, view: View) -> _NodeSizes:
 
 
 async def _measure_all_keys(fleet: Asker, node: _NodeSizes) -> None:
+    """Replace the estimates in `node.sizes` with the measured sizes of all keys."""
     node.sizes = Counter()
     for database, counts in node.keys.items():
         async for batch in iter_key_sizes(fleet, node.view.name, database, node.view.me.slots, counts):

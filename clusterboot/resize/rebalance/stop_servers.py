@@ -35,7 +35,8 @@ from clusterboot.wire.ask import POLL_SECONDS, Asker, now
 
 # Max seconds for a server to exit after its command, which may only have sent a signal.
 _EXIT_SECONDS = 10.0
-# A server has to stay down this long. By default, systemd and Docker restart one after 0.1 s.
+# A server counts as stopped once it has stayed down for this many seconds. A shorter wait could miss an
+# automatic restart, which systemd and Docker do after 0.1 s by default.
 _DOWN_SECONDS = 2.0
 _RESTARTED = "was started again"
 
@@ -47,7 +48,8 @@ class RetiredServers:
         self._run = run
         self._command = run.request.stop
         self._nodes = {node.name: node for node in addressed_entries(run.request.topology)}
-        # The servers that this run has handled. A server's label is its name or its address, for the report.
+        # The servers that this run has reset or tried to stop. A label is how the report shows a server: by
+        # its name if it is in `_nodes`, or else by its address.
         self._handled_label_by_name: dict[str, str] = {}
         self._stopped: set[str] = set()
         self._occupied: set[str] = set()  # the entries under `retire` where another server may be running
@@ -102,10 +104,10 @@ class RetiredServers:
         self._occupied.update(leaving.occupied)
         retired = {*leaving.empty, *self._handled_label_by_name}
         retired.update(leaver.name for leaver in leaving.leavers if leaver.node)
-        lines_and_names = ((tuple(self._command.argv(node)), name) for name, node in self._nodes.items())
-        names_by_line = group_pairs(lines_and_names)
+        argvs_and_names = ((tuple(self._command.argv(node)), name) for name, node in self._nodes.items())
+        names_by_argv = group_pairs(argvs_and_names)
         groups = []
-        for names in names_by_line.values():
+        for names in names_by_argv.values():
             if self._occupied.intersection(names):
                 continue  # the command could also stop a server that is not the retired one
             due = [name for name in names if name in retired and name not in self._stopped]
@@ -163,10 +165,10 @@ class RetiredServers:
         run.report(Note(f"running the stop command for {join_few(names)}"))
         run.deadline.note_progress()
         command_seconds = end_of_waiting(wait=inf, until=run.deadline.end) - now()  # nearly all the time left
-        argv = command.argv(self._nodes[names[0]])
+        argv = command.argv(self._nodes[names[0]])  # the same for all of `names`
         status = await command.run(argv, command_seconds)
         run.deadline.note_progress()
-        exit_seconds = _EXIT_SECONDS if status == 0 else 0
+        exit_seconds = _EXIT_SECONDS if status == 0 else 0  # expect no late exit after a failed command
         exit_deadline = end_of_waiting(wait=exit_seconds, until=run.deadline.end)
         checks = [_why_not_stopped(run.fleet, look.views[name], until=exit_deadline) for name in names]
         reasons = await asyncio.gather(*checks)
@@ -197,7 +199,8 @@ async def _empty_disk(fleet: Asker, name: str, disk: Persistence | None) -> Prob
         return None
     problem = problem._replace(message=f"{problem.message} Its stop command was not run.", exit=Exit.NODE)
     if problem.kind is Kind.KEYS_AT_RISK:
-        # The user has to stop the server, because a rerun could not tell that the user has written the files.
+        # The hint asks the user to fix the files. A rerun could not tell whether that has happened, so the
+        # user has to stop the server too.
         return problem.with_remarks("then stop it yourself")
     return problem
 

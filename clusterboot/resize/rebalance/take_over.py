@@ -80,6 +80,7 @@ class TakeoverStage:
         for given in arguments:
             name_by_id = self._find_node(given)
             if not name_by_id:
+                # An unknown name is an error only if there is a primary to take over from.
                 lost = [_address_or_id(primary) for primary in find_lost_primaries(self._last_look.views)]
                 if lost:
                     message = f"--take-over {mask_node(given)}: no member knows this node."
@@ -95,7 +96,8 @@ class TakeoverStage:
         if steps:
             if run.dry_run:
                 problems = newer_replica_problems(self._last_look.views)
-                run.warn(problem._replace(exit=Exit.DONE) for problem in problems)
+                as_warnings = (problem._replace(exit=Exit.DONE) for problem in problems)
+                run.warn(as_warnings)
                 self._publish_forecast(steps)
             return self._publish_goal(steps)
         if not self._lost_primaries():
@@ -116,10 +118,11 @@ class TakeoverStage:
             advised = with_start_advice(away, ids, self._members(), has_retire=bool(self._topology.retire))
             raise NodeFailed(*advised.values())
         # Add each lost node to `retire`, unless the node is back or already has an entry there.
-        skipped = set(self._last_look.views.name_by_id)
+        skipped_ids = set(self._last_look.views.name_by_id)
         for entry in self._topology.retire:
-            skipped.update(self._find_node(entry.name))
-        entries = [RetireEntry(name=node_id, id=node_id) for node_id in self._gone if node_id not in skipped]
+            skipped_ids.update(self._find_node(entry.name))
+        ids_to_add = [node_id for node_id in self._gone if node_id not in skipped_ids]
+        entries = [RetireEntry(name=node_id, id=node_id) for node_id in ids_to_add]
         topology = self._topology._replace(retire=(*self._topology.retire, *entries))
         run.members = Members(listed=topology, topology=topology)
 
@@ -147,10 +150,10 @@ class TakeoverStage:
         Returns the names of the added members. Each member's name is its address.
         """
         fleet = self._run.fleet
-        asked = self._addresses_of(self._topology.all_nodes)
+        listed = self._addresses_of(self._topology.all_nodes)
         unlisted = set()
         for peer in views.lines:
-            if not peer.ip or (peer.ip, peer.port) in asked:
+            if not peer.ip or (peer.ip, peer.port) in listed:
                 continue
             if peer.healthy or peer.id in self._gone:
                 unlisted.add(Endpoint(peer.ip, peer.port))
@@ -182,7 +185,11 @@ class TakeoverStage:
         return list(find_lost_primaries(self._members()))
 
     def _find_node(self, given: str) -> dict[str, str]:
-        """Return {ID: name} for the node with the `given` name, address or ID, or {} if there is none."""
+        """Return {ID: name} for the node with the `given` name, address or ID, or {} if there is none.
+
+        Several IDs may have had the same address. The result has the matching IDs that do not answer. If all
+        of them answer, it has the matching members.
+        """
         run = self._run
         views = self._last_look.views
         member_ids = set()
@@ -208,7 +215,7 @@ class TakeoverStage:
         name = nodes[0].name if nodes else given
         absent_ids = [node_id for node_id in matching_ids if node_id not in views.name_by_id]
         if absent_ids:
-            return dict.fromkeys(absent_ids, name)  # several IDs may have had this address
+            return dict.fromkeys(absent_ids, name)
         return {node_id: name for node_id in matching_ids if node_id in member_ids}
 
     async def _remaining_steps(self) -> list[TakeOver]:
@@ -232,8 +239,8 @@ class TakeoverStage:
             )
             steps.append(step)
         undeclared = [_address_or_id(lost) for lost in self._lost_primaries() if lost.id not in self._gone]
-        lacks_majority = any(not step.votes for step in steps)
-        if undeclared and lacks_majority:
+        has_takeover_without_vote = any(not step.votes for step in steps)
+        if undeclared and has_takeover_without_vote:
             raise _others_missing_error(undeclared)
         return steps
 
@@ -276,7 +283,7 @@ class TakeoverStage:
         if lacking:
             raise NodeFailed(*lacking)
         empty_replicas = self._empty_replicas()
-        await run.boost.borrow(empty_replicas, elections=True)
+        await run.boost.borrow(empty_replicas, elections=True)  # turns their elections off
         remaining = planned
         while remaining:
             step = remaining[0]
@@ -315,7 +322,9 @@ class TakeoverStage:
         await move_replicas(run.fleet, run.actor, run.boost, moves_back, members, run.deadline.note_progress)
         await run.boost.revert_borrowed({*empty_replicas, *members})
         await self._look()  # also confirms that the original settings are back
-        self._publish_goal()  # `result_so_far` reads the goal from the run
+        # `result_so_far` reads the run's goal and last look. So publish a goal just for that call, and then
+        # restore the look at all members, which `_publish_goal` narrows to the topology's nodes.
+        self._publish_goal()
         run.rebalance.taken_over = result_so_far(run)
         run.set_goal(None)
         run.record_look(self._last_look.views, self._last_look.away)
@@ -415,6 +424,7 @@ class TakeoverStage:
             if view.id in entry_by_id and name not in listed.names:
                 node = entry_by_id[view.id].node or Node(name, host=view.ip, port=view.me.port)
                 leaving[name] = node._replace(name=name)
+        # By ID, the retiring nodes that are not among `members`, plus the nodes that --take-over names.
         gone: dict[str, str] = {}
         for node_id, entry in entry_by_id.items():
             if node_id not in members.name_by_id:
@@ -462,15 +472,15 @@ class TakeoverStage:
         views = self._last_look.views
         places = self._places_after(steps)
         target = Placement(places)
-        own_views = views.only(set(self._topology.names))
+        listed_views = views.only(set(self._topology.names))
         away = {name: problem for name, problem in self._last_look.away.items() if name in places}
-        ids = own_views.id_by_name | away_node_ids(self._topology, views, away, run.fleet.ip)
+        ids = listed_views.id_by_name | away_node_ids(self._topology, views, away, run.fleet.ip)
         judge = Judge(target, ids, mesh_only=True)
-        verdict = judge.verdict(own_views, away)
+        verdict = judge.verdict(listed_views, away)
         is_unresponsive_by_id = {ids[name]: True for name in away}
-        served = served_slots(own_views, verdict.nodes, away=is_unresponsive_by_id)
-        goal = Goal(views=own_views, target=target, judge=judge, plan=Plan(steps=tuple(steps), groups=1))
-        run.record_look(own_views, away, verdict._replace(served=served))
+        served = served_slots(listed_views, verdict.nodes, away=is_unresponsive_by_id)
+        goal = Goal(views=listed_views, target=target, judge=judge, plan=Plan(steps=tuple(steps), groups=1))
+        run.record_look(listed_views, away, verdict._replace(served=served))
         run.set_goal(goal)
         return goal
 
