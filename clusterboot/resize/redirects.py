@@ -62,8 +62,8 @@ async def wait_until_unused(
 ) -> bool:
     """Wait until these nodes have redirected no client for `quiet_seconds`; return whether they had clients.
 
-    There is no wait unless a client is connected, is being redirected, or has used a node since the usage in
-    `earlier` was read.
+    The wait lasts at most `max_seconds`. It takes place only if a client is connected, is being redirected,
+    or has used a node since the usage in `earlier` was read.
     """
     names = tuple(names)
     start = now()
@@ -82,6 +82,7 @@ async def wait_until_unused(
     moved_counts = await read_moved_counts()
     have_clients = await asyncio.gather(*(_may_have_clients(fleet, name) for name in names))
     if not any(have_clients):
+        # No client is connected now, but a client may connect for each request. Watch briefly for that.
         await asyncio.sleep(2 * POLL_SECONDS)
         was_used = await was_used_since_earlier()
         if not was_used and await read_moved_counts() == moved_counts:

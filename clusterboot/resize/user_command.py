@@ -26,6 +26,7 @@ _BRACED_WORD = re.compile(
     """,
     re.VERBOSE,
 )
+# Max seconds to wait for a command to exit after SIGTERM.
 _TERMINATE_SECONDS = 0.2
 # Runs a command and exits with its status. If a signal killed it, the status is 128 + n, as in a shell.
 _WRAPPER_SCRIPT = """

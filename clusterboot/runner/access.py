@@ -44,8 +44,8 @@ class TimeLimits(NamedTuple):
         """Return the time limit: `timeout` if given, or one second per node (at least 60) plus `wait`."""
         if self.timeout is not None:
             return self.timeout
-        node_count = len(topology.all_nodes)
-        return max(60.0, node_count) + self.wait
+        one_second_per_node = len(topology.all_nodes)
+        return max(60.0, one_second_per_node) + self.wait
 
 
 class Access(NamedTuple):
@@ -121,7 +121,7 @@ def load_access(
     typed_password = None
     if ask_password is not None:
         typed_password = ask_password()
-        deadline.restart()
+        deadline.restart()  # the time spent typing does not count toward the limit
     credentials = read_passwords(topology, typed_password, time_left=deadline.remaining)
     warnings = security_warnings(topology, file)
     return Access(topology=topology, credentials=credentials, deadline=deadline, warnings=warnings, file=file)
@@ -145,7 +145,7 @@ def read_with_deadline(
     reading_seconds = None if typed_by_hand else deadline.remaining()
     topology = read(file, reading_seconds)
     deadline.seconds = limits.seconds_for(topology)
-    if limits.timeout is None or typed_by_hand:
+    if limits.timeout is None or typed_by_hand:  # the time spent typing never counts toward the limit
         deadline.restart()
     return topology, deadline
 

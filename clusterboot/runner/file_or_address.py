@@ -38,7 +38,7 @@ def is_address(word: str) -> bool:
 
 
 def is_node_address(file: Path) -> bool:
-    """Return whether an argument that should be a file is a node address."""
+    """Like `is_address`, but return False if a file with that name exists."""
     return is_address(str(file)) and not os.path.exists(file)  # noqa: PTH110 - Path raises for long names
 
 

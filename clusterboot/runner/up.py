@@ -129,7 +129,7 @@ async def _run_connected(
         if recorded and not job.dry_run:
             marked = await set_marks(fleet, recorded)
             records.forget_lowered_settings(topology, marked)
-            recorded = {}  # any node that still has no mark has rejected the mark
+            recorded = {}  # `up` relies on the marks alone; a record that was kept is for the next run
         request = UpRequest(
             topology=topology,
             fleet=fleet,

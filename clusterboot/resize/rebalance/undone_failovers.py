@@ -28,13 +28,14 @@ def lost_writes_problem(candidate: Candidate, views: Views) -> Problem | None:
 
     There is no problem if the old primary was a replica in between, and so has synced the newer writes.
     """
+    # `candidate` has the two nodes' views from before the move. `replica` and `primary` are their views now.
     replica = views.get(candidate.replica.name)
     primary = views.get(candidate.primary.name)
     if replica is None or primary is None:
         return None
     if primary.me.is_replica or replica.me.primary_id != primary.id:
         return None  # the two nodes do not have their old roles
-    was_replica_in_between = was_promoted(primary) and was_demoted(candidate.primary, primary)
+    was_replica_in_between = was_promoted(primary) and was_demoted(before=candidate.primary, after=primary)
     was_elected = candidate.elected or _has_won_election(candidate.replica, replica)
     if was_replica_in_between or not was_elected:
         return None

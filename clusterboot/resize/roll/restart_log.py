@@ -26,7 +26,7 @@ class RestartLog:
         self.changes: list[tuple[str, str]] = []
         self.warnings = Warnings(report)
         # If several nodes lose the same thing, only the warning about the first node is kept.
-        self._losses: dict[str, Problem] = {}
+        self._warning_by_loss: dict[str, Problem] = {}
         # The users that were in use on the last restarted node, just before its restart.
         self._users_before_restart: set[str] = set()
         # That node's setup before and after its restart. `check_losses` compares and then clears them.
@@ -45,7 +45,7 @@ class RestartLog:
         return setup
 
     async def after(self, before: Setup, view: View) -> None:
-        """Report what has changed on a node that is back."""
+        """Report what has changed on a node that is back, and keep both setups for `check_losses`."""
         after = await self._read(view)
         for change in restarts.describe_changes(before, after):
             self.changes.append((view.name, change))
@@ -65,10 +65,10 @@ class RestartLog:
         all_in_use = self._users_before_restart.union(*in_use.values())
         needed = sorted(user for user in lost if user in all_in_use)
         unused = [user for user in lost if user not in needed]
-        new_losses = restarts.loss_warnings(before, after, unused)
+        new_warning_by_loss = restarts.loss_warnings(before, after, unused)
         # If both dicts have a warning about the same loss, the earlier warning wins.
-        self._losses = new_losses | self._losses
-        self.warnings.add(self._losses.values())
+        self._warning_by_loss = new_warning_by_loss | self._warning_by_loss
+        self.warnings.add(self._warning_by_loss.values())
         raise_problems(restarts.lost_user_problem(before.view.name, user, lost[user]) for user in needed)
 
     async def _read(self, view: View) -> Setup:

@@ -32,10 +32,10 @@ def restarted_nodes(
 ) -> frozenset[str]:
     """Return the nodes that need no restart, because they run the newest version and started after `since`.
 
-    If `named` is not empty, only those nodes are considered. `since` and `now` are Unix times.
+    If `named` lists any nodes, only these nodes are considered. `since` and `now` are Unix times.
 
-    Without `since`, the version alone decides. In that case, the result is empty if `named` is not empty, or
-    if all nodes run the same version.
+    Without `since`, the version alone decides, with two exceptions. Named nodes always need a restart, and so
+    do all nodes if they run the same version.
     """
     candidates = named or views
     versions = {name: _version(views[name]) for name in candidates}
@@ -157,7 +157,7 @@ def with_emptied_primary(topology: Topology, views: Views, name: str | None) -> 
     replicas = {replica for replica, view in views.items() if view.me.is_replica}
     # If the topology assigns slots to a node that is currently a replica, distribute all slots evenly.
     replica_has_slots = any(node.slots and node.name in replicas for node in topology.nodes)
-    keeps_written_slots = name is None and not replica_has_slots
+    uses_slots_from_file = name is None and not replica_has_slots
     nodes = []
     for node in topology.nodes:
         role: Role = "replica" if node.name in replicas else "primary"
@@ -165,7 +165,7 @@ def with_emptied_primary(topology: Topology, views: Views, name: str | None) -> 
         slots: Slots | None = None
         if node.name == name:
             slots = NO_SLOTS
-        elif keeps_written_slots and role == "primary":
+        elif uses_slots_from_file and role == "primary":
             slots = node.slots
         nodes.append(node._replace(role=role, replica_of=primary, slots=slots))
     # Unset the number of `primaries`. Otherwise `up` could change the nodes' roles to reach that number.
@@ -205,6 +205,7 @@ def restart_refusals(
             blocked.append(name)
     if blocked:
         yield _writes_refusal(blocked, views)
+    # After a failover, the former primary is a replica, and needs the password of its successor.
     successor_by_primary = {step.peer: step.node for step in steps if isinstance(step, Failover)}
     yield from masterauth_refusals(successor_by_primary, views, nodes)
     for step in steps:
@@ -235,4 +236,5 @@ def _writes_refusal(blocked: Sequence[str], views: Views) -> Problem:
     originals = {name: [f"CONFIG SET {setting} {to_int(views[name].config[setting])}"] for name in blocked}
     restoring_lines = call_lines(originals, all_nodes=everywhere)
     lines = (*lowering_lines, "rerun 'roll'. Afterward, restore the config files and run:", *restoring_lines)
+    # All lines are shown to the user, but only the lowering lines are commands to run before the rerun.
     return problem.with_hint(f"{hint}:", commands=lowering_lines, extra_lines=lines)

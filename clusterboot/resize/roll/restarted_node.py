@@ -61,8 +61,8 @@ def restart_problems(before: View, after: View, finished: Iterable[View]) -> Ite
         message = f"{name} owned slots while it restarted, so any keys that it had not saved are lost."
         hint = "before you continue, find out what else is moving slots or starting failovers"
         yield node_problem("restarted-serving", message, name, hint=hint)
-    versions = {(view.kind, view.version) for view in finished}
-    if versions and (after.kind, after.version) not in versions:
+    finished_versions = {(view.kind, view.version) for view in finished}
+    if finished_versions and (after.kind, after.version) not in finished_versions:
         message = f"{name} restarted with {after.kind} {after.version}, unlike the nodes restarted before it."
         hint = "install the same version on this node before you continue"
         yield node_problem("restarted-other-version", message, name, hint=hint)
@@ -88,8 +88,8 @@ async def wait_until_back(fleet: Asker, before: View, seconds: float, report: Re
         if condition not in reported:
             reported.add(condition)
             report(Note(f"waiting until {before.name} {condition}"))
-        # A problem that has not been seen yet counts as progress. A server that keeps crashing only repeats
-        # its earlier problems, so the wait times out.
+        # Progress means more loaded bytes, or a problem that has not been seen yet. A server that keeps
+        # crashing only repeats its earlier problems, so the wait times out.
         deadline.note_progress(loaded_bytes, key=problem.code)
         may_clear = problem.kind is Kind.NOT_RESTARTED or problem.cause in Cause.MAY_CLEAR
         if deadline.expired or not may_clear:

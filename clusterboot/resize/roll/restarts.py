@@ -22,6 +22,7 @@ _ALIASES = {
     "_": "-",
     "lua-time-limit": "busy-reply-threshold",
 }
+# These settings only reflect a node's role, so their changes are not reported.
 _ROLE_SETTINGS = ("replicaof", "slaveof")
 # The first characters of the ACL rules that grant something.
 _KEY_AND_CHANNEL_SIGNS = "~%&"
@@ -68,6 +69,7 @@ def _user_changes(before: Setup, after: Setup) -> Iterator[str]:
             yield f"user {name}: {state}"
         if old.passwords != new.passwords:
             yield f"user {name}: passwords changed"
+        # Compare rules only within one version, because each version prints them in its own way.
         if old.rules != new.rules and _same_version(before, after):
             yield f"user {name}: rules may differ"
 
@@ -105,6 +107,7 @@ def lost_users(before: Setup, after: Setup) -> dict[str, Lockout]:
 
 def lost_user_problem(node: str, user: str, fault: Lockout) -> Problem:
     """Return the problem that stops the roll because a restart has locked out a user that clients need."""
+    # `fault` is the verb of the sentence.
     message = f"since its restart, {node} {fault} the user {user}, which clients are using."
     hint = f"copy the user's line from '{_ACL_LIST}' into the config file or aclfile of every node, and "
     hint += f"restart {node} again"
@@ -127,10 +130,10 @@ def _partial_losses(before: Setup, after: Setup) -> Iterator[str]:
         lost_passwords = old.passwords - new.passwords
         if lost_passwords:
             yield f"a password of the user {name}"
-        kept = new.grants(signs)
-        dropped = old.grants(signs) - kept
+        rules_after = new.grants(signs)
+        dropped = old.grants(signs) - rules_after
         # A rule is not lost if the widest rule with the same sign has replaced it.
-        lost_rules = sorted(rule for rule in dropped if _WIDEST_RULES[rule[0]] not in kept)
+        lost_rules = sorted(rule for rule in dropped if _WIDEST_RULES[rule[0]] not in rules_after)
         if lost_rules:
             yield f"{join_few(lost_rules)} from the rules of the user {name}"
 

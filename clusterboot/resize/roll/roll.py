@@ -53,6 +53,7 @@ from clusterboot.topology import Node, Topology
 from clusterboot.wire.ask import Asker, now
 from clusterboot.wire.permissions import missing_permissions
 
+# Max seconds for the look that only checks whether another run is active.
 _QUICK_LOOK_SECONDS = 2.0
 # A former primary restarts once it has redirected no client for this many seconds.
 _QUIET_SECONDS = 5.0
@@ -117,6 +118,7 @@ async def roll(request: RollRequest) -> RollResult:
 
     with on_early_exit(add_outcome):
         up_result = await _first_look(request, log)
+        # Remember which nodes are barred from elections, because a restart drops a bar set at runtime.
         topology = request.topology._replace(barred=up_result.topology.barred)
         request = replace(request, topology=topology)
         result = _with_up_result(result, up_result)
@@ -127,11 +129,13 @@ async def roll(request: RollRequest) -> RollResult:
         names = request.topology.names
         not_selected = {name for name in names if name not in request.nodes} if request.nodes else set()
         skipped = finished | not_selected  # this stays fixed, while `finished` grows with each restart
-        result = result._replace(left=tuple(name for name in names if name in skipped))
+        left_alone = tuple(name for name in names if name in skipped)
+        result = result._replace(left=left_alone)
         steps = restart_order.plan_restarts(request.topology, views, skipped)
         owners = [view.name for view in views.primaries if view.me.slots]
         usage = await read_usage(request.fleet, owners)
         await _check_steps(request, steps, views, log)
+        # Even a real run only checks here that the keys can be saved. It saves them below, under the lock.
         result = await _save_unserved(request, result, views, dry_run=True)
         if request.dry_run:
             _report_forecast(request, steps, views, log)
@@ -199,6 +203,7 @@ def _with_up_result(result: RollResult, up_result: UpResult) -> RollResult:
     warnings = [problem for problem in up_result.warnings if problem.kind is not Kind.FAILOVER]
     # Drop the warnings about redundancy that was given up. A primary that `roll` empties gets its slots back.
     warnings = [problem for problem in warnings if problem not in up_result.given_up]
+    # The reasons why the cluster is not Ready become mere warnings, which do not affect the exit status.
     warnings += [reason._replace(exit=Exit.DONE) for reason in up_result.verdict.reasons]
     return result._replace(nodes=up_result.nodes, warnings=_distinct(lasting + warnings))
 
@@ -264,6 +269,7 @@ async def _check_steps(
     await check_users(request.fleet, request.topology, views, checkable_steps, log.warnings.add, acted=False)
     emptied = [step.node for step in steps if isinstance(step, Restart) and step.emptied]
     if emptied:
+        # A dry run of emptying the first such primary raises any refusal now, before the first restart.
         topology = restart_order.with_emptied_primary(request.topology, views, emptied[0])
         await _up(request, topology, rebalance=True, dry_run=True)
 
@@ -342,7 +348,7 @@ async def _run_restart(
     with the same version as the nodes in `finished`. `views` are from before the restart.
     """
     before = views[step.node]
-    setup = await log.before(before)
+    setup_before = await log.before(before)
     await _restart(request, before)
     record(step)
     look = await look_at(request.fleet, [step.node])
@@ -351,7 +357,7 @@ async def _run_restart(
     concern = next(restart_problems(before, restarted, finished_views), None)
     if concern:
         raise NodeFailed(concern)
-    await log.after(setup, restarted)
+    await log.after(setup_before, restarted)
     await wait_for_resync(request.fleet, before, views, request.helper)
     up_result = await _up(request, request.topology)
     views_after = await _current_views(request)
@@ -406,7 +412,7 @@ async def _wait_until_ready(request: RollRequest) -> UpResult:
         if not _can_roll(preview.verdict):
             raise errors.error_from(preview.verdict.reasons)
         return preview
-    # `had_work` is also true if a killed run has left settings lowered.
+    # Even without any steps, `had_work` is true if a killed run has left settings lowered.
     if preview.had_work or not _can_roll(preview.verdict):
         return await _up(request, request.topology)
     return preview

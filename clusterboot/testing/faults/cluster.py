@@ -70,6 +70,7 @@ class LocalCluster:
 
     def owner_name(self, views: Views, slot: int) -> str:
         """Return the name of a slot's primary, running or not. Raises Refused if no node owns the slot."""
+        # By name, each server's line about itself: from its view if it answers, or else from its nodes.conf.
         own_lines = {name: view.me for name, view in views.items()}
         for name in self.servers.keys() - views.keys():
             if saved_line := self.saved_line(name):
@@ -141,6 +142,7 @@ class LocalCluster:
         """
 
         async def find_omission(views: Views) -> str | None:
+            """Describe the first omitted replica, if any, and help the nodes to list all omitted replicas."""
             replies, _ = await ask_all(views, lambda name: self.fleet.ask(name, ("CLUSTER", "SLOTS")))
             omitted = []
             for name, [reply] in replies.items():
@@ -189,7 +191,7 @@ class LocalCluster:
         """
         boost = Boost(self.fleet, self.servers)
 
-        async def borrow() -> None:
+        async def turn_off_wait() -> None:
             await ask_all(self.names_in("running"), lambda name: boost.borrow([name], sync_delay=True))
 
         async def same_error(error: BaseException) -> BaseException:
@@ -197,8 +199,8 @@ class LocalCluster:
             return error
 
         async with revert_on_failure(boost, same_error):
-            await borrow()
-            yield borrow
+            await turn_off_wait()
+            yield turn_off_wait
             await boost.revert_borrowed(self.names_in("running"), after_sync=False)
 
 
