@@ -24,7 +24,7 @@ _IDLE_SECONDS = 2.0
 # The wait before each further investigation grows by this factor. An investigation takes a second, and the
 # run does nothing else in that time.
 _BACKOFF_FACTOR = 1.5
-_MAX_PAUSE_SECONDS = 10.0
+_MAX_COOLDOWN_SECONDS = 10.0
 
 
 async def not_ready_reasons(run: Run, seconds: float = INVESTIGATION_SECONDS) -> tuple[Problem, ...]:
@@ -102,7 +102,7 @@ def headline_problem(run: Run, served_text: str = "", *, permanent: bool = False
 
 
 def step_failures(run: Run) -> list[Problem]:
-    """Return the failures of steps that are still planned.
+    """Return the problems of unreachable nodes, and the first few rejections of steps that are still planned.
 
     Nodes that are loading or down are omitted, because `investigate.find_reasons` reports them.
     """
@@ -123,11 +123,11 @@ class Standstill:
         self._run = run
         self._min_handshake_seconds = handshake
         self._idle_clock = Deadline(bounded=False, long_pause=LONG_PAUSE_SECONDS)
-        # An investigation is due once the run has been idle for `_min_idle` seconds, and any pause is over.
-        # There is a pause only after an investigation has shown that a problem may still clear.
+        # An investigation is due once the run has been idle for `_min_idle` seconds and any cooldown is over.
+        # There is a cooldown only after an investigation has shown that a problem may still clear.
         self._min_idle = _IDLE_SECONDS
-        self._pause_seconds = _IDLE_SECONDS
-        self._pause_end = 0.0
+        self._cooldown_seconds = _IDLE_SECONDS
+        self._cooldown_end = 0.0
 
     async def check(self, progress: tuple[float, ...]) -> None:
         """Raise OutOfTime once all remaining problems need the user to fix them.
@@ -142,7 +142,7 @@ class Standstill:
             self._min_idle = _IDLE_SECONDS
         if self._run.request.wait:
             return
-        if idle < self._min_idle or now() < self._pause_end:
+        if idle < self._min_idle or now() < self._cooldown_end:
             return
         problems = await not_ready_reasons(self._run)
         meet_retry = self._run.boost.handshake_seconds(self._min_handshake_seconds)
@@ -150,10 +150,11 @@ class Standstill:
         give_up_after = seconds_to_confirm_all(all_problems, meet_retry)
         if idle >= give_up_after:
             raise out_of_time_error(self._run, problems)
+        # It is too early to give up, so schedule the next investigation.
         self._min_idle = min(give_up_after, idle * _BACKOFF_FACTOR)
         may_still_clear = give_up_after == inf
         if may_still_clear:
             self._idle_clock.note_progress()  # restarts the idle time
             # Back off, so that the queries do not hold up a long sync.
-            self._pause_seconds = min(self._pause_seconds * _BACKOFF_FACTOR, _MAX_PAUSE_SECONDS)
-            self._pause_end = now() + self._pause_seconds
+            self._cooldown_seconds = min(self._cooldown_seconds * _BACKOFF_FACTOR, _MAX_COOLDOWN_SECONDS)
+            self._cooldown_end = now() + self._cooldown_seconds

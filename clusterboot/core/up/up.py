@@ -115,7 +115,7 @@ async def revert_timers(run: Run, goal: Goal) -> Goal:
 
     If a node stalls or fails during this, the cluster may no longer be Ready, so the nodes are polled again.
     """
-    run.report(Phase("restore"))
+    run.report(Phase("restore"))  # shown as "restore timers"; unrelated to the `restore` command
     stayed_stable = await run.boost.revert()
     run.warn(run.boost.warnings)
     if stayed_stable:

@@ -122,8 +122,8 @@ class NewBackup:
                 # Sync after every rename, so that the renames reach the disk in order. After a power failure,
                 # the manifest must never exist without the other files.
                 _sync_directory(self.directory)
-            for path in self._new_directories:
-                _sync_directory(path.parent)
+            for new_directory in self._new_directories:
+                _sync_directory(new_directory.parent)  # the parent holds the new directory's name
         self._finished = True
 
     def __exit__(self, *exc: object) -> None:
@@ -131,7 +131,7 @@ class NewBackup:
             file.close()
         if not self._finished:
             self._remove()
-        os.close(self._descriptor)
+        os.close(self._descriptor)  # releases the directory's lock
 
     def _remove(self) -> None:
         for file in reversed(self._files):

@@ -45,7 +45,8 @@ class Snapshot:
     """The transfer of one shard's RDB file from `sender` (the primary or a replica) to `file`.
 
     `keys` estimates how many keys have arrived, and `all_keys` is the expected total. `saving` is whether the
-    sender is running any save or AOF rewrite, even one that is not for this backup.
+    sender is running any save or AOF rewrite, even one that is not for this backup. `requested` is whether a
+    sender has been chosen and asked for the file.
     """
 
     def __init__(self, session: Session, primary: View, replicas: Sequence[View], file: PartialFile) -> None:
@@ -60,8 +61,8 @@ class Snapshot:
         self.requested = False
         self.saving = False
         self.done = False
-        # When the current wait began: at the last PSYNC, or later at the fork. A new save can start at either
-        # time.
+        # The time of the last PSYNC or, once the sender has forked, of the fork. A new save can start at
+        # either time.
         self._waiting_since = 0.0
 
     @property
@@ -81,8 +82,8 @@ class Snapshot:
         Raises NodeFailed, or UsageError if the file cannot be written.
         """
         for replica in self._replicas:
-            has_all_keys = await self._has_all_keys(replica)
-            if not has_all_keys:
+            is_faithful = await self._is_faithful_copy(replica)
+            if not is_faithful:
                 continue
             try:
                 await self._receive_from(replica)
@@ -95,7 +96,8 @@ class Snapshot:
         check_backlog(self._session, self._primary, "a backup")
         await self._receive_from(self._primary)
 
-    async def _has_all_keys(self, replica: View) -> bool:
+    async def _is_faithful_copy(self, replica: View) -> bool:
+        """Return whether a replica is known to have all of its primary's writes, keys and modules."""
         session = self._session
         primary = self._primary
         if not replica.in_sync:
@@ -106,7 +108,7 @@ class Snapshot:
         # If a replica cannot run a command from its primary, it logs the error and continues. Its values may
         # then differ even though the key counts match, so do not use such a replica.
         skipped_writes = to_int(replica.info.get("unexpected_error_replies", ""))
-        # Compare the counts even then, because that also warns about a replica that lacks keys.
+        # Compare the counts even if writes were skipped, because the comparison warns about missing keys.
         same_count = await check_replica_keys(session, primary, replica)
         if skipped_writes or not same_count:
             return False
@@ -142,10 +144,10 @@ class Snapshot:
                     return
             # The offered file lacks the latest writes. Without repl-diskless-sync, a node offers a file that
             # it is already writing for another reader, so wait for that save to finish and try again.
-            await poll_while(self._writes_older_file, pause=_PROGRESS_SECONDS)
+            await poll_while(self._is_bgsave_running, pause=_PROGRESS_SECONDS)
         raise _outdated_data_error(sender)
 
-    async def _writes_older_file(self) -> bool:
+    async def _is_bgsave_running(self) -> bool:
         fields = await self._read_persistence()
         return fields.get("rdb_bgsave_in_progress") == "1"
 
@@ -180,7 +182,7 @@ class Snapshot:
         with suppress(NodeFailed):  # a node that stays silent makes no progress
             fields = await self._read_persistence()
             self.saving = is_saving(fields)
-            delay_seconds = 0.0
+            delay_seconds = 0.0  # the time spent in the sender's sync delay, which also counts as progress
             if not forked and not self.saving:
                 delay_seconds = min(now() - since, self._allowed_delay)
             save_counters = save_progress(self.sender, fields)
@@ -263,7 +265,8 @@ def _describe_activity(waiting: Sequence[Snapshot], running: Sequence[Snapshot])
         return f"receiving from {names}" if sending else f"waiting for {names} to finish saving"
     names = join_few([snapshot.sender.name for snapshot in waiting])
     delay = max(snapshot.sync_delay for snapshot in waiting)
-    if delay <= HOLD_MIN_SECONDS and any(snapshot.saving for snapshot in waiting):
+    syncs_on_hold = delay > HOLD_MIN_SECONDS  # such a long delay matters more than a running save
+    if not syncs_on_hold and any(snapshot.saving for snapshot in waiting):
         reason = " (another save or an AOF rewrite has to finish first)"
     elif delay:
         reason = f" (repl-diskless-sync-delay is {delay} s)"
@@ -275,7 +278,8 @@ def _describe_activity(waiting: Sequence[Snapshot], running: Sequence[Snapshot])
 def check_backlog(session: Session, primary: View, reason: str) -> None:
     """Warn if a primary has no room for the replication backlog that PSYNC would create.
 
-    Raises Refused instead if the backlog could make the primary evict keys for the first time.
+    Raises Refused instead if the backlog could make the primary evict keys for the first time. `reason` names
+    the operation that sends PSYNC, such as "a backup".
     """
     used, limit = memory_and_limit(primary)
     growth = backlog_headroom(primary)

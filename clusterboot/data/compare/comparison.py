@@ -1,4 +1,4 @@
-"""Compares all keys of two servers or clusters, by value. It only reads."""
+"""Compares all keys of two servers or clusters, by value. Only `delete_extra_keys` writes."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from clusterboot.wire.raw import any_rejected, encode_command, encode_per_key
 from clusterboot.wire.replies import Command, Rejected, raise_errors
 
 # A filter is a context manager around the comparison of one batch. It gets the batch's keys and a dict for
-# their differences. It may remove keys on entry, and it may remove differences on exit.
+# their differences. It may remove keys at any time, and it may remove differences on exit.
 Filter = Callable[[set[bytes], dict[bytes, str]], AbstractAsyncContextManager[None]]
 
 # The result names at most this many differing keys.
@@ -44,7 +44,7 @@ _READ_PROBES = (("MEMORY", "USAGE"), ("LRANGE",))
 
 
 class Side(NamedTuple):
-    """A server or cluster, with the `views` of its nodes."""
+    """A server or cluster, with the `views` of its nodes. `keys` is the object that scans its keys."""
 
     session: LiveSession
     keys: ServerSource | ClusterSource
@@ -80,7 +80,9 @@ class _Reader:
         # An empty database is not queried, because a cluster may not even have that database. Database 0 is
         # the exception, because it always exists.
         self._is_empty = database > 0 and not has_keys
-        self.has_field_ttls = any(view.version[:2] >= _FIELD_TTLS_SINCE[view.kind] for view in side.owners)
+        self.supports_field_ttls = any(
+            view.version[:2] >= _FIELD_TTLS_SINCE[view.kind] for view in side.owners
+        )
 
     async def per_key(self, command: str, keys: Sequence[bytes]) -> list[Any]:
         """Return each key's reply to a command such as DUMP."""
@@ -114,7 +116,7 @@ class _Reader:
     async def _ask(
         self, label: str, slots: Sequence[int], commands: Sequence[bytes], name_of: Callable[[int], str]
     ) -> list[Any]:
-        """Send the commands, and return the replies.
+        """Send the commands, and return the replies. An error reply is raised unless its key has changed.
 
         `name_of` takes a command's index and returns the command's name, which is used in error messages.
         """
@@ -171,7 +173,8 @@ class Comparison:
 
     async def delete_extra_keys(self) -> None:
         """Delete the keys that only the target has. Unlike `run`, this writes."""
-        routers = Routers(self._target.session.run, self._target.views)
+        main_session = self._target.session.run
+        routers = Routers(main_session, self._target.views)
 
         async def delete(batch: Batch) -> None:
             extra = await self._extra_keys(batch)
@@ -265,7 +268,7 @@ async def _find_differences(readers: _Readers, sizes: dict[bytes, int]) -> dict[
     source_ttls, target_ttls = await asyncio.gather(*(reader.per_key("PTTL", keys) for reader in readers))
     elapsed_ms = int(1000 * (now() - start))
     tolerance = _TOLERANCE_MS + elapsed_ms
-    supports_field_ttls = (readers.source.has_field_ttls, readers.target.has_field_ttls)
+    field_ttl_support = (readers.source.supports_field_ttls, readers.target.supports_field_ttls)
     differing = {}
     small = []
     # The keys to check by value. Each has two flags, for the source and the target, that say whether the
@@ -276,11 +279,13 @@ async def _find_differences(readers: _Readers, sizes: dict[bytes, int]) -> dict[
         if source_ttl != target_ttl:
             difference = differences.ttl_difference(source_ttl, target_ttl, tolerance)
         if MISSING in (source_ttl, target_ttl):
+            if not difference:
+                continue
             holder = readers.target if source_ttl == MISSING else readers.source
             # A key that exists on only one side may be a hash whose fields have all expired, so check it.
-            if difference and holder.has_field_ttls:
-                unsettled[key] = supports_field_ttls
-            elif difference:
+            if holder.supports_field_ttls:
+                unsettled[key] = field_ttl_support
+            else:
                 differing[key] = difference
             continue
         if difference:
@@ -288,7 +293,7 @@ async def _find_differences(readers: _Readers, sizes: dict[bytes, int]) -> dict[
         if sizes[key] <= PIECE_BYTES:
             small.append(key)
         else:  # check a big key by value, because its DUMP would block the server
-            unsettled[key] = supports_field_ttls
+            unsettled[key] = field_ttl_support
     source_dumps, target_dumps = await asyncio.gather(*(reader.per_key("DUMP", small) for reader in readers))
     for key, source_dump, target_dump in zip(small, source_dumps, target_dumps, strict=True):
         if not differences.same_dump(source_dump, target_dump):

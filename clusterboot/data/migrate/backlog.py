@@ -62,6 +62,7 @@ class Backlog:
     `waiting`: the huge keys whose copy is put off, each with the time at which its wait began.
     `replayed`: for each replayed key, the replication offset at which the key was copied.
     `lengths`: for a replayed key, the command that returns the key's length, such as LLEN.
+    `writes`: how many write commands have been added.
     `cross_slot`: how often the source ran each command that a cluster would have rejected.
     """
 
@@ -100,7 +101,7 @@ class Backlog:
         if len(keys) == 1 and not positions.movable:
             named_keys = keys
         else:
-            # Such a command may also name keys that it only reads. `keys` is for the keys that it may change.
+            # This command may also name keys that it only reads, so keep in `keys` only what it may change.
             keys = writes.changed_keys(name, words, positions)
             named_keys = writes.named_keys(name, words, positions)
             self._count_cross_slot(name.decode(), named_keys)
@@ -127,7 +128,7 @@ class Backlog:
         elif name == b"FUNCTION":
             self.functions_changed = True
         elif name not in writes.HARMLESS:
-            raise Obstacle(name, database=0)
+            raise Obstacle(name, database=0)  # the command itself is the obstacle, in whichever database
 
     def _end_transaction(self) -> None:
         commands = self._transaction or []
@@ -166,27 +167,27 @@ class Backlog:
 
         If this method is called for both lists, the call for the source list comes first.
         """
-        source = words[1]
-        target = words[2]
-        same_slot = slot_of_bytes(source) == slot_of_bytes(target)
+        from_list = words[1]
+        to_list = words[2]
+        same_slot = slot_of_bytes(from_list) == slot_of_bytes(to_list)
         # A list needs this command only if it is replayed, and was copied before the command.
-        source_needs_move = source in self.replayed and self.replayed[source] < offset
-        target_needs_move = target in self.replayed and self.replayed[target] < offset
-        if same_slot and source_needs_move and target_needs_move:
+        from_list_needs_move = from_list in self.replayed and self.replayed[from_list] < offset
+        to_list_needs_move = to_list in self.replayed and self.replayed[to_list] < offset
+        if same_slot and from_list_needs_move and to_list_needs_move:
             if self._replays:
                 _, last_words = self._replays[-1]
                 if last_words is words:  # the call for the source list has already queued this command
                     return
-            self._replay(words, source, target, length_command=b"LLEN")
-        elif key == source and source != target:
+            self._replay(words, from_list, to_list, length_command=b"LLEN")
+        elif key == from_list and from_list != to_list:
             # For the source list alone, the move is just a pop.
             self._replay(writes.pop_of(words), key, length_command=b"LLEN")
         elif same_slot:
             # Link the two lists, so that they are copied together and then both replayed. The command does
             # not name the moved element, so the element has to come from the source list.
-            source_group = self._linked.get(source, {source})
-            target_group = self._linked.get(target, {target})
-            linked = source_group | target_group
+            from_group = self._linked.get(from_list, {from_list})
+            to_group = self._linked.get(to_list, {to_list})
+            linked = from_group | to_group
             for member in linked:
                 self._linked[member] = linked
             self._propose(key)
@@ -295,6 +296,7 @@ class Backlog:
         return groups
 
     def _batches(self, keys: set[bytes]) -> Iterator[list[bytes]]:
+        """Yield the small keys in batches limited by count, then the big keys in batches limited by size."""
         big = self._sizes.keys() & keys
         small = list(keys - big)
         for start in range(0, len(small), _BATCH_KEYS):

@@ -110,10 +110,11 @@ class Cutover:
                 problems += self._changes(side, views)
         return problems
 
-    def _changes(self, side: Side, views: Views) -> Iterator[Problem]:
+    def _changes(self, side: Side, latest: Views) -> Iterator[Problem]:
+        """Yield a problem for each harmful change in the `latest` views since the start of the migration."""
         is_source = side is self._source
-        yield from refusals.role_changes(side.views, views, is_source=is_source)
-        known = views.only(side.views)  # a member that has joined since has nothing to compare with
+        yield from refusals.role_changes(side.views, latest, is_source=is_source)
+        known = latest.only(side.views)  # a member that has joined since has nothing to compare with
         for view in slot_owners(known):
             if is_source:
                 used_databases = [number for number, key_count in view.databases.items() if key_count]
@@ -164,7 +165,7 @@ class Cutover:
             full_problem(name) for name, view in self._latest_target_views.items() if is_full(view)
         )
         await self._wait_for_replicas(_MEMBER_SECONDS)
-        # The first call is only for its warnings, and the second only for its refusals.
+        # Both results are unused: `confirm_replicas` runs for its warnings, `check_source` for its refusals.
         await confirm_replicas(self._session, self._target.views, self._latest_target_views)
         await self.check_source(attached=True)
 
@@ -209,7 +210,7 @@ class Cutover:
                 with self._source.session.rewording_errors():
                     await pause_writes(self._source.session.fleet, self._source_owner_names, max_pause)
                 await following.collect()
-                # A huge key may have changed just before the pause.
+                # Look for slow keys only now, because a huge key may have changed just before the pause.
                 slow_keys = following.slow_keys()
                 in_time = await _apply_in_time(following, slow_keys, paused_at, max_pause)
                 if in_time:
@@ -234,6 +235,7 @@ class Cutover:
         await resume_writes(self._source.session.fleet, self._source_owner_names)
 
     async def _give_back(self) -> None:
+        """Let the source accept writes again after a failed cutover."""
         # Lift the fence before ending the pause. Otherwise the fence would reject the paused writes.
         await self._fence.lift()  # the nodes that fail stay in `Fence.nodes`, which the result reports
         await self.resume_writes()
@@ -289,4 +291,4 @@ async def _apply_in_time(
         return False
     await following.apply(paused=True)
     paused_for = now() - paused_at
-    return paused_for <= 2 * round_limit  # the pause so far may have taken twice a round's limit
+    return paused_for <= 2 * round_limit  # the rest of the pause is reserved for the fence and the checks
