@@ -25,7 +25,7 @@ OnExisting = Literal["keep", "replace"]
 
 
 class RestoreResult(NamedTuple):
-    """What was restored, or with `dry_run` would be.
+    """What a restore did, or what a dry run would do.
 
     `shards` counts the source's shards, and `primaries` the target's primaries. `live` is true if a source
     was a running server or cluster. `libraries` counts the function libraries loaded.
@@ -78,7 +78,7 @@ class CompareResult(NamedTuple):
 
     @property
     def exit(self) -> Exit:
-        """The exit status: 6 if any key differs."""
+        """The exit status: 6 (`Exit.MISSING`) if any key is missing or differs in any other way."""
         return Exit.MISSING if self.counts else Exit.DONE
 
 

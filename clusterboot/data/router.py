@@ -85,7 +85,7 @@ class Router:
         return replies
 
     async def count_missing(self, slots: Sequence[int], keys: Sequence[bytes]) -> int:
-        """Return how many of these keys the cluster is not known to have."""
+        """Return how many of these keys the cluster lacks. A key that cannot be probed counts as missing."""
         # Probe with an invalid RESTORE, so that the user needs no further permission.
         # The server looks for the key before it rejects the dump, so BUSYKEY means that the key exists.
         probes = [encode_command(b"RESTORE", key, b"0", b"x") for key in keys]
@@ -103,7 +103,7 @@ class Router:
     async def ask_once(
         self, label: str, slots: Sequence[int], commands: Sequence[bytes | Pieces]
     ) -> list[RawReply]:
-        """Like `ask`, but without retries, which could change the order of the commands for one key."""
+        """Like `ask`, but never retry, because a retry could reorder the commands for one key."""
         owners = self.owners
         nodes = [owners[slot] for slot in slots]
         commands_by_node: defaultdict[str, list[bytes | Pieces]] = defaultdict(list)
@@ -140,7 +140,7 @@ class Router:
         return await connection.ask(label, commands, count, max_bytes=count * _MAX_REPLY_BYTES)
 
     async def _wait_for(self, slots: Slots, reply: RawReply) -> None:
-        """Pause briefly, then refresh the slot owners."""
+        """Report that the `slots` got this error `reply`, pause briefly, and then refresh the slot owners."""
         session = self._session
         first_slot, _ = slots.ranges[0]
         session.waiting = f"waiting for {slots.phrase}: {self.owners[first_slot]} replies {reply!s}"

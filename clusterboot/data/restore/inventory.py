@@ -89,8 +89,9 @@ class Inventory:
         self._dry_run = options.dry_run
         self._command_with = options.command_with
         owners = slot_owners(views)
+        # The keys' memory matters only if a dry run reports it, or if a maxmemory limits it.
         self._growth_matters = self._dry_run or any(_maxmemory(view) for view in owners)
-        # A key that the target already has adds less memory, or none.
+        # Ask the target which keys it already has, because such a key adds less memory, or none.
         self._must_ask_target = self._growth_matters and any(view.key_count for view in owners)
         self._routers = Routers(session, views)
         self.encodings = encodings
@@ -165,6 +166,7 @@ class Inventory:
         if not lacking:
             return
         node, databases = lacking
+        # Include the later sources, so that the hint asks for enough databases for the whole restore.
         all_origins = list(origins)
         for source in later:
             all_origins += await source.origins()
@@ -195,7 +197,8 @@ class Inventory:
     async def _find_lower_limits(self, origin: Origin) -> tuple[dict[str, int], bool]:
         """Return the target's encoding limits that may be lower than those of a source server.
 
-        The second result is True if a limit is known to be lower, and False if that is only possible.
+        The second result says whether any limit is known to be lower. It is False if the source hides its
+        settings.
         """
         if not origin.live:  # a file is loaded with the target's limits
             return {}, False
@@ -221,7 +224,7 @@ class Inventory:
         largest = loaded.max_key_bytes
         if largest > self.checks.max_harmless_bytes():
             return False
-        max_bytes = 2 * (size + keys * _SLOT_INDEX_BYTES)
+        max_bytes = 2 * (size + keys * _SLOT_INDEX_BYTES)  # doubled as a margin, as in `_fits_easily`
         self._skipped_by_source[source] = _SkippedFile(
             slots=origin.slots, keys=keys, max_bytes=max_bytes, max_key_bytes=largest
         )
@@ -299,20 +302,20 @@ class Inventory:
         `keys` is the number of keys that were measured.
         """
         # MEMORY USAGE omits the server's tables and only samples big values, so take the total from INFO.
-        size = sum(data_size(origin.view.info) for origin in origins)
+        bytes_in_info = sum(data_size(origin.view.info) for origin in origins)
         total: float
         if self._session.selection.is_partial:  # INFO is of no use, because it includes unselected keys
             total = measured_bytes + keys * _TABLE_BYTES
         else:
             keys_in_info = max(1, keys + totals.outdated)
-            total = keys * size / keys_in_info  # without the share of the outdated keys
+            total = keys * bytes_in_info / keys_in_info  # without the share of the outdated keys
         total += keys * _SLOT_INDEX_BYTES
         correction = max(1.0, total / max(1, measured_bytes))
         if isinstance(source, FileSource) and not self.encodings:
             # The target's settings are unknown, so assume those of the server that saved the file.
             saved_size = memory_when_saved(source.file)
             if saved_size:
-                correction *= min(1.0, saved_size / max(1, size))
+                correction *= min(1.0, saved_size / max(1, bytes_in_info))
         return correction
 
     async def _add_libraries(self, origin: Origin) -> None:
@@ -321,7 +324,7 @@ class Inventory:
             return  # no libraries: skip the query, so that the user does not need FUNCTION permissions
         with origin.rewording_errors():
             incoming = await read_libraries(origin.fleet, origin.view)
-        # At this point, the INFO field means that the server has libraries, even if it has listed none.
+        # If INFO has the count, it is above 0 here, so the server has libraries even if it listed none.
         if not incoming and "number_of_libraries" in origin.view.info:
             message = f"the functions of {origin.source} are not restored: it has FUNCTION renamed or "
             message += "disabled."
@@ -377,8 +380,8 @@ class Inventory:
         backlog = 0
         if memory.has_backlog(view):
             backlog = min(self._sent_bytes[name], backlog_headroom(view))
-        # A big key is in memory twice while it arrives.
-        return int((used or 0) + key_bytes + backlog + self.checks.largest_key[name])
+        second_copy = self.checks.largest_key[name]  # a big key is in memory twice while it arrives
+        return int((used or 0) + key_bytes + backlog + second_copy)
 
     def peak_memory_percent(self, views: Views) -> int | None:
         """Return the highest percentage of maxmemory that any primary reaches, or None if none has one."""

@@ -48,10 +48,10 @@ class KeyChecks:
 
     def is_foreign(self, origin: Origin) -> bool:
         """Return whether `origin` runs Redis, and its dumps go to Valkey nodes that read only some types."""
-        written = rdb_format_of(origin.view)
-        if written not in self._is_foreign_by_format:
-            self._is_foreign_by_format[written] = bool(non_readers(written, self._views))
-        return self._is_foreign_by_format[written]
+        dump_format = rdb_format_of(origin.view)
+        if dump_format not in self._is_foreign_by_format:
+            self._is_foreign_by_format[dump_format] = bool(non_readers(dump_format, self._views))
+        return self._is_foreign_by_format[dump_format]
 
     def needs_types(self, origin: Origin) -> bool:
         """Return whether a server is likely to have key types that the target cannot read."""
@@ -118,6 +118,7 @@ class KeyChecks:
     async def _check_module_keys(
         self, reader: KeyReader, keys: Sequence[bytes], kinds: Sequence[str]
     ) -> None:
+        """Raise Refused if the target lacks a key's module. Also warn once about compaction rules."""
         origin = reader.origin
         examples = dict(zip(kinds, keys, strict=True))  # one key of each kind
         for kind, key in examples.items():
@@ -131,7 +132,7 @@ class KeyChecks:
 
     def _count_unreadable(self, values: Values) -> None:
         for key, dump in zip(values.keys, values.dumps, strict=True):
-            if dump[0] > dumps.LAST_COMMON_TYPE:
+            if dump[0] > dumps.LAST_COMMON_TYPE:  # a dump's first byte is its RDB type
                 kind = dumps.redis_only_kind(dump)
                 self._unreadable_by_kind[kind] += 1
                 self._example_by_kind[kind] = key
@@ -166,7 +167,7 @@ class KeyChecks:
                 self._check_value_sizes(dumped)
             worst_seconds = size * MAX_SECONDS_PER_BYTE
             harmless_seconds = owner.node_timeout / 2
-            if worst_seconds > harmless_seconds:
+            if worst_seconds > harmless_seconds:  # the key may be slow, so get a closer estimate
                 key_text = key.decode(errors="surrogateescape")
                 with origin.rewording_errors():
                     cost = await measure_key(origin.fleet, origin.view.name, batch.database, key_text)
@@ -195,6 +196,7 @@ def _big_key_refusal(key: bytes, size: int, limits: SizeLimits) -> Problem:
         new_limits[name] = {setting: needed[setting] for setting in too_low}
     raise_lines = config_set_lines(new_limits)
     reset_lines = config_set_lines(old_limits)
+    # The user sees both sets of lines, but only the lines that raise the limits count as the fix.
     shown = (*raise_lines, "after the restore, set them back:", *reset_lines)
     problem = refusal("key-too-big", message)
     return problem.with_hint("raise their limits:", commands=raise_lines, extra_lines=shown)

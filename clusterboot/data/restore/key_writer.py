@@ -26,6 +26,7 @@ from clusterboot.wire.ask import now
 from clusterboot.wire.raw import Pieces, bulk_headers, encode_command
 from clusterboot.wire.replies import Rejected, explain_reply
 
+# Stands in for a reply to RESTORE that is neither OK nor an error.
 _NOT_OK = Rejected("its reply is not OK", command="RESTORE")
 _PROGRESS_SECONDS = 0.1
 # A dump up to this size is joined with the rest of its command. A larger dump is sent as a separate piece,
@@ -33,7 +34,7 @@ _PROGRESS_SECONDS = 0.1
 _MAX_JOINED_DUMP_BYTES = 2**20
 # Allows for errors in reading a clock.
 _CLOCK_MARGIN_MS = 1000
-_LAST_EXPIRY = 2**63 - 1
+_MAX_EXPIRY_MS = 2**63 - 1
 _SAMPLES_PER_BATCH = 50
 _EMPTY_WORD = b"$0\r\n\r\n"
 
@@ -181,16 +182,16 @@ class KeyWriter:
             await self._restore_by_policy(batch.origin, target, part)
 
         source_values = await batch.values()
-        values, clocks = await self._check_and_send(batch.reader, target, source_values, send)
+        sent, clocks = await self._check_and_send(batch.reader, target, source_values, send)
         # `zip` stops at its shortest list, so this takes only the first keys.
-        first_values = zip(values.slots[:_SAMPLES_PER_BATCH], values.keys, values.expiry, strict=False)
+        first_values = zip(sent.slots[:_SAMPLES_PER_BATCH], sent.keys, sent.expiry, strict=False)
         keys_without_ttl = {slot: key for slot, key, at in first_values if at == -1}
         self.samples[target.database] |= keys_without_ttl
         if clocks:  # some keys have a TTL
             # Count the keys that may have expired on their way. A node replies OK to such a key, but does not
             # store it, and may not include it in its count of expired keys.
-            soon = clocks.latest.now() + _CLOCK_MARGIN_MS
-            self.short_lived += len([at for at in values.expiry if -1 < at < soon])
+            soon = clocks.latest.now() + _CLOCK_MARGIN_MS  # by the target's clock that is furthest ahead
+            self.short_lived += len([at for at in sent.expiry if -1 < at < soon])
         if now() - self._reported_at >= _PROGRESS_SECONDS:
             self.report(self._inventory.keys)
 
@@ -211,7 +212,10 @@ class KeyWriter:
             self._kept_after_busykey += len(existing.keys)
 
     async def _restore(self, origin: Origin, target: Router, values: Values, *options: bytes) -> Values:
-        """Send RESTORE for each value, and return the values whose keys already exist."""
+        """Send RESTORE for each value, count the written keys, and return the values that got BUSYKEY.
+
+        BUSYKEY means that the key already exists. Any other error raises NodeFailed.
+        """
         foreign = self._inventory.checks.is_foreign(origin)
         commands = _restore_commands(values, *options, foreign=foreign)
         replies = await target.ask("RESTORE", values.slots, commands)
@@ -242,7 +246,7 @@ def _with_target_times(origin: Origin, target: Router, values: Values, clocks: C
     skews = (clocks.skews.get(target.owners[slot], 0) for slot in values.slots)
     pairs = zip(values.expiry, skews, strict=True)  # an expiry of -1 means no TTL
     if origin.live:
-        shifted = [at if at == -1 else min(at + skew, _LAST_EXPIRY) for at, skew in pairs]
+        shifted = [at if at == -1 else min(at + skew, _MAX_EXPIRY_MS) for at, skew in pairs]
         return values._replace(expiry=shifted)
     # Do not shift a file's expiry times. This machine's clock may be the wrong one, so a shift could bring
     # back expired keys. Only leave out the keys that have already expired by the target's clock.

@@ -75,6 +75,7 @@ async def _try_loading(session: Session, view: View, name: str, library: Library
     header, _, code = library.script.partition("\n")
     if not header.lower().startswith("#!lua "):
         return
+    # Wrap the code in a function, so that the failing call runs even if the code ends with `return`.
     script = f"#!lua name=clusterboot_probe\n(function(...) {code}\nend)() {_UNDEFINED_FUNCTION}()"
     [reply] = await session.fleet.ask(view.name, ("FUNCTION", "LOAD", script))
     if isinstance(reply, Rejected) and _UNDEFINED_FUNCTION not in reply:  # not the intended failure

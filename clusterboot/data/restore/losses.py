@@ -53,6 +53,7 @@ async def confirm_keys(session: Session, writer: KeyWriter, flushes: dict[str, i
     before = writer.views
     after = await look_at_shards(session)
     gained_slots = {view.name: view.me.slots - _shard_slots(view, before) for view in slot_owners(after)}
+    # Leave out a node that has joined during the restore, because it has no earlier view to compare with.
     new_owners = {name for name, slots in gained_slots.items() if slots and name in before}
     # Restored keys are on the nodes that were written to, and on those that have taken over slots since.
     holders = sorted(writer.receivers | new_owners)
@@ -68,7 +69,7 @@ async def confirm_keys(session: Session, writer: KeyWriter, flushes: dict[str, i
         # key was written, or may have hit another database, so it is only a warning.
         if missing > 0:
             raise_problems([flush_problem(flushed)])
-        flush_warning = flush_problem(flushed)._replace(exit=Exit.DONE)
+        flush_warning = flush_problem(flushed)._replace(exit=Exit.DONE)  # this status makes it a warning
         session.warn([flush_warning])
     moved = union(gained_slots.values())
     unexplained = missing - writer.short_lived  # the short-lived keys may have expired on arrival
@@ -154,6 +155,7 @@ async def confirm_replicas(session: Session, before: Views, after: Views) -> lis
     session.activity = "waiting for the replicas"
 
     async def catches_up(owner: View, replica: View) -> bool:
+        """Return whether a replica catches up. If it does but lacks keys, warn and still return True."""
         caught_up = await catches_up_within(session.fleet, owner, replica, _CATCH_UP_SECONDS)
         if not caught_up:
             return False

@@ -26,8 +26,8 @@ from clusterboot.wire.ask import FAST_POLL_SECONDS, Asker, ask_all, ask_or_raise
 _OVERHEAD_BYTES = 150
 # The most bytes that one command adds to the replication backlog.
 _MAX_BACKLOG_BYTES = 2**20
-# A batch fits easily if it needs at most this share of the free memory, because then all batches in flight
-# fit together.
+# A batch fits easily if it needs at most this share of the free memory. The share is so small that all
+# batches in flight fit together.
 _EASY_SHARE = 1 / 8
 
 
@@ -77,7 +77,7 @@ class MemoryGuard:
             # Copy the totals before asking for INFO. A batch that ends during the query is subtracted from
             # the totals, but the reply may not include its memory yet.
             in_flight = self._in_flight_bytes.copy()
-            free = await self._free_memory(needed)
+            free = await self._free_memory(needed.keys())
             fits = all(in_flight[name] <= free[name] for name in needed)
             if fits:
                 await send(values)
@@ -93,7 +93,7 @@ class MemoryGuard:
             limited_receivers = self._worst_case(target, values).keys()
             free = await self._free_memory(limited_receivers)
             count = await self._count_fitting(target, values, free)
-            await send(values.between(0, count))  # this part may be empty
+            await send(values.between(0, count))  # with a count of 0, this writes no key
             if count == 0:  # the target keeps its own key, so skip the first value
                 self.kept += 1
                 values = values.between(1, len(values.keys))

@@ -34,7 +34,8 @@ _SERIES_PER_REQUEST = 200
 
 def modules_needed(kind: str, source: View, target: View) -> str:
     """Return what `target` lacks to read keys of type `kind`, such as "module bf", or "" if nothing."""
-    # Vector sets are built into Redis 8.0. The RDB format does not reveal them, because 7.4 has the same one.
+    # Look in INFO for vector sets, which are built into Redis 8.0. The RDB format does not show whether a
+    # server has them, because 7.4 and 8.0 use the same format.
     if kind == VECTOR_SET:
         info_entry = f"name={kind},"
         is_on_source = info_entry in source.info.get("module", "")

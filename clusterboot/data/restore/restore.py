@@ -152,7 +152,7 @@ class Restore:
         """Restore all sources."""
         session = self._session
         async with session.running(*self._request.live_sources):
-            async with AsyncExitStack() as stack:
+            async with AsyncExitStack() as stack:  # stops the local servers as soon as the copy is done
                 checked = await self.check(stack)
                 if self._request.dry_run:
                     session.warn(empty_slot_warnings(checked.sources))
@@ -181,7 +181,7 @@ class Restore:
         if not inventory.has_ample_memory(views):
             await inventory.measure_skipped_files()
             views = await look_at_shards(session)
-        await self._check_target(views)
+        await self._check_target(views)  # again, because the target may have changed since the first check
         raise_problems(inventory.memory_refusals(views))
         functions = await plan_libraries(session, views, inventory.libraries, self._request.existing)
         self._set_plan(inventory, views, functions)
@@ -202,7 +202,7 @@ class Restore:
         session.begin_phase("copy", f"into {shards_phrase}", "loading the functions")
         for name, commands in checked.functions.items():
             await ask_or_raise(session.fleet, name, *commands)
-            if commands:
+            if commands:  # a primary that gets only functions must also be confirmed and saved
                 writer.receivers.add(name)
         # Go backward, because the file that was checked last is still loaded.
         for source in reversed(checked.sources):
@@ -235,9 +235,10 @@ class Restore:
         raise_problems(problems)
 
     async def _live_sources(self, views: Views) -> tuple[list[Source], list[Origin]]:
+        """Check the live sources against the target's `views`. Return the sources and all their servers."""
         sources: list[Source] = []
         all_origins: list[Origin] = []
-        # The servers seen so far, by the name of their source or "the target". No server may appear twice.
+        # No server may appear twice, so keep the servers seen so far, under the name that a refusal shows.
         servers = {"the target": list(views.values())}
         for live in self._request.live_sources:
             self._session.begin_phase("check", live.name, f"checking {live.name}")

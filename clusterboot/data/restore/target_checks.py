@@ -47,6 +47,7 @@ def existing_keys_refusals(
         return
     key_count = sum(view.key_count for view in nonempty)
     example_node = nonempty[0].name
+    # The message ends with "1 key, on NODE" or with "5 keys, some on NODE".
     keys_phrase = "key, on" if key_count == 1 else "keys, some on"
     message = f"the target already has {key_count:,} {keys_phrase} {example_node}."
     hint = "check that the target is the right cluster. Then add '--existing keep' to restore only the "
@@ -83,7 +84,7 @@ def same_server_refusal(origin: Origin, others: Mapping[str, Iterable[View]]) ->
     """
     # The same server has the same run ID, and its replicas have the same replication ID.
     ids = {origin.view.run_id, origin.view.info.get("master_replid", "")}
-    ids.discard("")  # two IDs that are unknown do not match
+    ids.discard("")  # otherwise two servers whose IDs are both unknown would match
     for other, views in others.items():
         if any(ids & {view.run_id, view.info.get("master_replid")} for view in views):
             message = f"{origin.source} and {other} are the same server or cluster."
@@ -103,8 +104,8 @@ async def missing_databases(
     raise_problems(await missing_permissions(fleet, needed))
     for view in receivers(views):
         # A node that has the highest database has all of them.
-        has_highest = await select_rejection(fleet, view.name, extra_databases[-1]) is None
-        if has_highest:
+        highest_rejection = await select_rejection(fleet, view.name, extra_databases[-1])
+        if highest_rejection is None:
             continue
         lacking = []
         for number in extra_databases:
