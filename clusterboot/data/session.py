@@ -89,6 +89,7 @@ class Session:
             message = f"{reason}: stopped while {self.waiting or self.activity}."
             hint = "use --timeout to set a longer limit for the whole run"
             problems = [not_ready("out-of-time", message, hint=hint)]
+            # Give these problems the timeout's exit status. Their own status would outrank it.
             for away in away_by_session:
                 problems += [problem._replace(exit=Exit.NOT_READY) for problem in away]
             raise OutOfTime(*problems) from None

@@ -45,8 +45,10 @@ def replicas_of(primary: View, views: Views) -> list[View]:
 async def look_at_shards(session: Session, look: _LookFunction | None = None) -> Views:
     """Return the views of the nodes that answer. Raises unless each slot has exactly one owner among them.
 
-    If an unreachable node owns no slots, this only warns about it, because a dead replica must not stop the
-    nightly backup. `look` defaults to `look_at_nodes`.
+    Also raises if keys are at risk, or if the user may not run INFO. An unreachable node that owns no slots
+    gets only a warning, because a dead replica must not stop the nightly backup.
+
+    `look` defaults to `look_at_nodes`.
     """
     if look is None:
         look = look_at_nodes
@@ -61,8 +63,8 @@ async def look_at_shards(session: Session, look: _LookFunction | None = None) ->
         await asyncio.sleep(POLL_SECONDS)
     raise_problems(problems)
     raise_problems(_keys_at_risk_refusals(views))
-    needed = [(name, ("INFO",)) for name, view in views.items() if view.hides_info]
-    raise_problems(await missing_permissions(session.fleet, needed))
+    rejected_info = [(name, ("INFO",)) for name, view in views.items() if view.hides_info]
+    raise_problems(await missing_permissions(session.fleet, rejected_info))
     _refuse_emptied_primaries(views)
     warnings = [problem._replace(exit=Exit.DONE) for problem in away.values()]
     session.warn(with_status_hint(problem) for problem in warnings)
@@ -77,7 +79,7 @@ def _keys_at_risk_refusals(views: Views) -> Iterator[Problem]:
     look complete.
     """
     hint = f"keys are at risk: run '{STATUS}' now for the next step"
-    for problem in urgent_problems(views, ids={}):
+    for problem in urgent_problems(views, ids={}):  # no IDs are needed, because no away nodes are passed
         if not problem.transient:
             yield with_status_hint(problem._replace(exit=Exit.REFUSED), hint, as_command=True)
 
@@ -86,7 +88,7 @@ def _refuse_emptied_primaries(views: Views) -> None:
     """Raise Refused if a primary is empty, and its replica has keys that could not be compared with it."""
     # Without the comparison, a primary that has lost its keys looks like a primary that never had any.
     empty = {view.id for view in slot_owners(views) if not view.key_count}
-    for view in views.values():
+    for view in views.values():  # only a replica can have a `compare_error`
         if view.compare_error and view.me.primary_id in empty:
             message = f"{view.name} has keys, but its primary has none and may have started without its data."
             emptied = refusal("primary-emptied", message, view.name)
@@ -146,6 +148,7 @@ def _unserved_problems(views: Views, away: Mapping[str, Problem]) -> Iterator[Pr
             yield refused._replace(kind=Kind.NEVER_FORMED)
         else:
             yield with_status_hint(refused)
+        # Also name the other unreachable nodes, because they may own these slots.
         for node_id, problem in away.items():
             if node_id not in absent_owner_by_id:
                 yield problem.with_hint()  # drop the hint, as above
@@ -160,6 +163,7 @@ def _dispute_refusals(views: Views) -> Iterator[Problem]:
         is_reliable = line.myself or line.id not in views.name_by_id
         if is_reliable and line.slots:
             claims[line.id, line.epoch, line.slots] = line
+    # Leave out open slots, because both ends of a move may claim them.
     stable_claims = [line._replace(slots=line.slots - line.open_slots) for line in claims.values()]
     for view in slot_owners(views):
         own_slots = view.me.slots - view.me.open_slots

@@ -141,10 +141,14 @@ class KeyReader:
         names: Sequence[str],
         before_big_value: Callable[[KeyReader], Awaitable[None]] | None = None,
     ) -> list[RawReply]:
-        """Send the commands in `names` for each key in turn, and return all replies, including errors."""
+        """Send the commands in `names` for each key in turn, and return all replies, including errors.
+
+        Before a reply larger than `_BIG_VALUE_BYTES` is read, `before_big_value` is awaited. Raises Refused
+        if this machine has too little memory for such a reply.
+        """
 
         async def on_big_reply(index: int, size: int) -> None:
-            if size <= _BIG_VALUE_BYTES:
+            if size <= _BIG_VALUE_BYTES:  # the connection has its own threshold for a big reply
                 return
             if before_big_value:
                 await before_big_value(self)
@@ -259,6 +263,8 @@ class BatchSize:
     """
 
     def __init__(self, origin: Origin, key_count: int, max_keys: int) -> None:
+        # This divides the server's memory among the keys of this database only. `origin.average_size` divides
+        # it among the keys of all databases.
         max_average_size = max(1, data_size(origin.view.info) // key_count)
         self._batch_bytes = origin.batch_bytes
         self._max_keys = min(max_keys, origin.batch_bytes // origin.average_size)
@@ -266,7 +272,7 @@ class BatchSize:
         full_set_bytes = _BATCHES_IN_FLIGHT * origin.batch_bytes
         self._seen_bytes = full_set_bytes
         self._seen_keys = full_set_bytes / max_average_size
-        # A batch has at least one key, so allow no more batches in flight than keys fit in the budget.
+        # A batch has at least one key. So if only a few keys fit in the budget, allow only that many batches.
         room_for_big_keys = min(_BATCHES_IN_FLIGHT * _BIG_VALUE_BYTES, free_memory(origin.view) / 2)
         budget = max(full_set_bytes, room_for_big_keys)
         fitting_keys = int(budget / max_average_size)
@@ -288,7 +294,8 @@ class BatchSize:
 class Scan:
     """One pass over a server's selected keys.
 
-    `keys` counts the listed keys that are in `slots`. `skipped` counts the other listed keys.
+    `slots` starts as a copy of `origin.slots`, and may shrink. `keys` counts the listed keys that are in
+    `slots`. `skipped` counts the other listed keys.
     """
 
     def __init__(self, origin: Origin) -> None:
@@ -319,7 +326,7 @@ class Scan:
                         is_finished = cursor_by_database.get(database) == b"0"
                         if is_finished or not self.slots:  # a subclass drops the slots that move away
                             return
-                        source = await reader.connect()
+                        source = await reader.connect()  # an idle connection may have been closed
                         cursor = cursor_by_database.get(database) or b"0"
                         command = encode_command(b"SCAN", cursor, b"COUNT", b"%d" % batch_size.keys, *match)
                         with self.origin.rewording_errors():
@@ -327,7 +334,9 @@ class Scan:
                         cursor_by_database[database] = next_cursor
                     batch = Batch(scan=self, reader=reader, keys=keys, slots=slots_of(keys))
                     await self._handle_batch(batch, handle)
-                    took_turn_for_big_value = self._big_reader is reader  # in `_wait_for_turn`
+                    # If the batch had a big value, `_wait_for_turn` has taken the lock again. After an error,
+                    # the lock need not be released, because `run_all` cancels the other workers.
+                    took_turn_for_big_value = self._big_reader is reader
                     if took_turn_for_big_value:
                         self._big_reader = None
                         self._turn.release()
@@ -386,6 +395,7 @@ class Scan:
         return [batch._replace(keys=list(keys), slots=list(slots)) for keys, slots in parts]
 
     def _handle_rejections(self, batch: Batch, replies: list[RawReply]) -> None:
+        """Raise NodeFailed for the first error among `replies`. A subclass may tolerate some errors."""
         raise_errors(batch.origin.view.name, *replies)
 
 

@@ -76,9 +76,9 @@ class ClusterSource:
         while unread:
             views = await self.look()
             unread_before = unread
-            stable = unread - _open_slots(views)
+            open_slots = _open_slots(views)
             for view in slot_owners(views):
-                slots = view.me.slots & stable & unread  # `unread` shrinks with each scan
+                slots = (view.me.slots & unread) - open_slots
                 if slots:
                     scan = await self._scan(view, slots, scan_pass, handle, max_keys)
                     unread = unread - Slots.from_numbers(scan.slots)
@@ -86,10 +86,10 @@ class ClusterSource:
                     self.skipped += scan.skipped
             made_progress = unread != unread_before
             stuck = NO_SLOTS if made_progress else unread
-            await self._wait_for(stuck)
+            await self._pause_if_stuck(stuck)
         return KeyTotals(keys=key_count)
 
-    async def _wait_for(self, slots: Slots) -> None:
+    async def _pause_if_stuck(self, slots: Slots) -> None:
         """Report that `slots` cannot be read yet, and pause briefly. With no slots, clear that report."""
         run = self._session.run
         waiting = f"waiting for {slots.phrase} of {self.name} to stop moving" if slots else ""
@@ -130,7 +130,7 @@ class ClusterSource:
 
     async def members(self) -> tuple[Views, list[Problem]]:
         """Return the members that answer, and a problem for each of the others."""
-        self._unreached_ids.clear()
+        self._unreached_ids.clear()  # so that replicas that were unreachable before are tried again
         with self._session.rewording_errors():
             views, away = await self._look_at_members(self._session)
         problems = {}
@@ -146,7 +146,13 @@ class ClusterSource:
             return await look_at_shards(self._session, self._look_at_members)
 
     async def _look_at_members(self, session: Session) -> tuple[Views, dict[str, Problem]]:
-        """Return the views of the members that answer, and the other members' problems by node ID."""
+        """Return the views of the members that answer, and problems by node ID.
+
+        There is a problem for each unreachable member that is in the topology or owns slots. Unlisted members
+        that answer are added to the topology.
+
+        `session` is always `self._session`. The parameter exists because `look_at_shards` passes it.
+        """
         views, away = await look_at_nodes(session)
         raise_problems(problem for problem in away.values() if problem.cause is Cause.CLUSTER_DISABLED)
         owner_ids = {line.id for line in views.lines if line.slots}
@@ -155,7 +161,7 @@ class ClusterSource:
         unreached_replicas = self._unreached_ids - owner_ids
         skipped_ids = views.name_by_id.keys() | unreached_replicas
         seed = next(node for node in session.topology.all_nodes if node.name in views)
-        # `reach_members` takes the first view as its seed, so that view must belong to `seed.host`.
+        # Repeat the seed's view at the front, because `reach_members` takes the first view as its seed.
         known = [views[seed.name], *views.values()]
         reached, failures = await reach_members(session.fleet, seed.host, known, skipped_ids)
         self._unreached_ids |= failures.keys()

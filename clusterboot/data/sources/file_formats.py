@@ -22,6 +22,7 @@ _PACKED = {
     rb"\x28\xb5\x2f\xfd": ("compressed with zstd", "zstd -dc {} > unpacked/dump.rdb"),
     rb"BZh[1-9]": ("compressed with bzip2", "bzip2 -dc {} > unpacked/dump.rdb"),
     rb"\x04\x22\x4d\x18": ("compressed with lz4", "lz4 -dc {} > unpacked/dump.rdb"),
+    # The caller has already removed one layer of gzip, so this signature means a second layer.
     GZIP_MAGIC: ("compressed with gzip twice", "gzip -dc {} > unpacked/dump.rdb.gz"),
 }
 _TAR_SUFFIXES = {".tar", ".txz", ".tzst", ".tbz", ".tbz2"}
@@ -108,7 +109,7 @@ def aof_warnings(path: Path, head: bytes) -> Iterator[Problem]:
     if _is_aof_base(path, head) and not aof_name(path.parent):
         message = f"{path} is the base of an AOF, so it lacks any writes since the last rewrite."
         yield warning("aof-is-newer", message, hint="if you have the AOF's directory, name it as the source")
-    if path.name != "dump.rdb":
+    if path.name != "dump.rdb":  # only a file with the default name is compared with the AOF next to it
         return
     field = _SAVED_AT.search(head)
     # If the header has no time, any AOF counts as newer.
@@ -136,9 +137,11 @@ def _last_write_time(directory: Path, pattern: str) -> float | None:
 def with_aof_hint(problem: Problem, aof: Path, *, gzipped: bool = False) -> Problem:
     """Return the problem with the commands that turn an AOF into an RDB file.
 
-    `aof` is either a single file or a directory.
+    The commands start a server on a copy of the AOF, because a server may truncate or rewrite its AOF.
+
+    `aof` is either a single file or a directory. If the directory lacks part of the AOF, there are no
+    commands, and the hint asks for the missing files.
     """
-    # The commands start a server on a copy of the AOF, because a server may truncate or rewrite its AOF.
     name = aof_name(aof)  # None for a single file, and for a directory without a *.incr.aof file
     if name:
         path_prefix = quote(str(aof / name))

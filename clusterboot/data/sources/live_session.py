@@ -66,7 +66,7 @@ class LiveSession(Session):
         self.run = run
         self.name = name
         run.sources.append(self)
-        self.lists_all_members = True
+        self.lists_all_members = True  # becomes false when an unlisted member is discovered
         self._has_file = has_file
         self._login = login
         # These record the first state of each server: its view, how often it had been flushed, and how many
@@ -108,6 +108,7 @@ class LiveSession(Session):
         return problem.with_command_replaced(STATUS, f"clusterboot status {quote(member)}{self._login}")
 
     def _with_source_hint(self, problem: Problem) -> Problem:
+        """Return the problem with a hint for a source, or unchanged if its usual hint applies."""
         if not self._has_file and problem.cause is Cause.WRONG_LOGIN:
             if not self._login:
                 problem = problem._replace(message=f"{problem.node} requires a password.")
@@ -136,7 +137,7 @@ class LiveSession(Session):
             raise error_from(map(self.reword, failed.problems)) from failed
 
     def warn(self, problems: Iterable[Problem]) -> None:
-        """Report each warning once."""
+        """Reword each warning to name the source, and report it once."""
         super().warn(map(self.reword, problems))
 
     async def away_problems(self) -> list[Problem]:
@@ -196,7 +197,8 @@ class LiveSession(Session):
     async def _check_count(self, scan: Scan, after: View) -> None:
         """Warn if a scan listed far fewer keys than the server had at first.
 
-        If the server has also been flushed, raise NodeFailed instead of warning.
+        If the server has also been flushed, raise NodeFailed instead of warning. `after` is the server's view
+        after the scan. It is compared with the first view of the whole run, not of this scan.
         """
         name = after.name
         first = self._first_view_by_name[name]
@@ -216,13 +218,13 @@ class LiveSession(Session):
                 new_count = sum(self.selection.databases(after).values())
             else:
                 old_count = self._match_count_by_name.setdefault(name, new_count)
-        explained = increase(first, after, *EXPIRY_COUNTERS, "evicted_keys")
+        expired_or_evicted = increase(first, after, *EXPIRY_COUNTERS, "evicted_keys")
         # A replica's counters do not include expired keys, because its primary deletes those keys. So assume
         # that every key with a TTL may have expired.
         if first.info.get("role") == "slave" and not flushed:
-            explained += expiring_keys(first)
+            expired_or_evicted += expiring_keys(first)
         missing = old_count - new_count
-        if is_wide_gap(missing - explained, total=old_count):
+        if is_wide_gap(missing - expired_or_evicted, total=old_count):
             if flushed:
                 raise_problems([flush_problem([name])])
             message = f"{name} had {old_count:,} keys when the copy began, but only {new_count:,} were found."

@@ -49,14 +49,13 @@ class ServerSource:
         """Return the server. Raises if its keys cannot be read."""
         session = self._session
         with session.rewording_errors():
-            view = await session.with_info(self._view)
-            origin = session.origin(view, ALL_SLOTS)
+            origin = session.origin(await session.with_info(self._view), ALL_SLOTS)
             await session.refuse_unreadable([origin])
             if not origin.view.in_sync:
                 name = origin.view.name
                 hint = "use its primary as the source, if the primary is running"
                 message = f"{name} is a replica that is not in sync, so its keys may be outdated or missing."
-                if not origin.view.key_count:
+                if not origin.view.key_count:  # a replica that still has keys gets only a warning
                     raise Refused(refusal("replica-behind", message, name, hint=hint))
                 session.warn([warning("replica-behind", message, name, hint=hint)])
         return [origin]
@@ -145,5 +144,5 @@ def _replica_addresses(info: Mapping[str, str], host: str) -> Iterator[Endpoint]
         if match := re.match(_REPLICA_ADDRESS, value):
             ip, port = match.groups()
             # A loopback address means the server's own machine, which may not be this one.
-            is_on_host = is_loopback_address(ip) and not is_loopback(host)
-            yield Endpoint(host if is_on_host else ip, int(port))
+            is_remote_loopback = is_loopback_address(ip) and not is_loopback(host)
+            yield Endpoint(host if is_remote_loopback else ip, int(port))

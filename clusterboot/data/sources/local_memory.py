@@ -32,7 +32,10 @@ _CGROUP_FILES = (
 
 
 def local_memory_refusal(file: RdbFile) -> Problem | None:
-    """Return a refusal if this machine clearly has too little free memory to load a file."""
+    """Return a refusal if this machine clearly has too little free memory to load a file.
+
+    Unlike `big_key_refusal`, this ignores cgroup limits.
+    """
     return _refusal(str(file.path), needed=_MEMORY_PER_FILE_BYTE * file.size, available=_available())
 
 

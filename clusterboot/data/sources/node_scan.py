@@ -65,7 +65,8 @@ def _own_line(nodes: bytes) -> bytes:
 class NodeScan(Scan):
     """One scan of a primary.
 
-    If a slot moves, the scan removes it from `slots`. The scan skips the keys that an earlier scan has read.
+    `origin.slots` has the slots that the scan set out to read. `slots` has only those that have not moved
+    since. The scan skips the keys that an earlier scan has read.
     """
 
     def __init__(self, origin: Origin, scan_pass: ScanPass) -> None:
@@ -77,6 +78,7 @@ class NodeScan(Scan):
         self._done_by_database: dict[int, _DoneKeys] = {}
 
     async def _list_keys(self, source: RawConnection, command: bytes) -> list[bytes]:
+        """Return the next cursor followed by the keys, and drop the slots that are moving or have moved."""
         # Send SCAN and CLUSTER NODES in one packet, so that a slot cannot leave and come back between them.
         replies = await source.ask("SCAN", command + _CLUSTER_NODES, count=2)
         *cursor_and_keys, nodes = expect_strings(source, "SCAN", replies)
@@ -141,6 +143,7 @@ class NodeScan(Scan):
         session.deadline.note_progress(listed_count, self._finished_batches, key=scan_identity)
 
     def _handle_rejections(self, batch: Batch, replies: list[RawReply]) -> None:
+        """Drop the slot of each redirected key, so that it is read again. Raise for any other error."""
         replies_per_key = len(replies) // len(batch.keys)
         database = batch.database
         node = self.origin.view.name
@@ -153,7 +156,10 @@ class NodeScan(Scan):
                 raise_errors(node, reply)
 
     def record_read_keys(self) -> None:
-        """For each slot that moved, record the keys that this scan has read. Later scans skip those keys."""
+        """Finish the scan: correct the count in `keys`, and record the keys read from each slot that moved.
+
+        Later scans skip the recorded keys.
+        """
         self.keys -= len(self._redirected)  # these keys were counted, but not read
         dropped = set(self.origin.slots) - self.slots
         if not dropped:

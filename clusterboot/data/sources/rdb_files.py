@@ -216,7 +216,7 @@ def _rdb_file(path: Path, shard: Shard | None) -> RdbFile:
         if shard or path.suffix == ".rdb":
             raise Refused(damage_refusal(path, "it has no RDB header"))
         raise _unreadable_error(path, "it is not a backup directory, an RDB file or a topology (.yaml)")
-    if shard:
+    if shard:  # if the header and the manifest disagree, assume the newer format
         version = max(version, shard.rdb)
     file = RdbFile(
         path=path,
@@ -237,7 +237,8 @@ def _check_ending(file: RdbFile, tail: bytes) -> None:
     """Raise Refused unless a file ends where its RDB data ends. `tail` has the file's last bytes."""
     ends_without_checksum = file.format < _CHECKSUM_SINCE and tail.endswith(b"\xff")
     complete = _ENDING.search(tail) is not None or ends_without_checksum
-    # Refuse an AOF, because a server would load only its RDB part and miss the commands that follow.
+    # Refuse an AOF, because a server would load only its RDB part and miss the commands that follow. It takes
+    # two of these three signs to recognize an AOF, because no single sign is proof.
     has_aof_preamble = file_formats.AOF_PREAMBLE in file.head
     ends_like_a_command = tail.endswith(b"\r\n")
     signs_of_aof = [has_aof_preamble, ends_like_a_command, not complete]
@@ -257,7 +258,7 @@ def read_verified(file: RdbFile) -> Iterator[bytes]:
             if file.shard:
                 sha256.update(chunk)
             else:
-                _refuse_joined_files(file.path, tail + chunk)
+                _refuse_joined_files(file.path, tail + chunk)  # the joint may span two chunks
             tail = tail[-_TAIL_BYTES:] + chunk[-_TAIL_BYTES:]  # the last chunk may be shorter than an ending
             yield chunk
     if file.shard is None:
@@ -282,8 +283,10 @@ def _refuse_joined_files(path: Path, data: bytes) -> None:
 def verify_checksum(file: RdbFile) -> Iterator[int]:
     """Compare a file with the checksum in its manifest, yielding the size of each chunk as it is read.
 
-    Raises Refused if the file does not match. A file without a manifest has only its built-in RDB checksum,
-    which is left for the server to check. A gzip file is skipped here, and checked when it is unpacked.
+    Raises Refused if the file does not match. A file without a manifest is read too, and is refused if it has
+    the wrong ending or consists of joined files. Its built-in RDB checksum is left for the server to check.
+
+    A gzip file is skipped here, and checked when it is unpacked.
     """
     if file.gzipped:
         return

@@ -171,7 +171,7 @@ class RdbServer:
         # `info` and `databases` come from the last reply, which shows the server after the load.
         view = View(name=self.name, ip="", peers=(), info=info, databases=databases)
         log = self._read_log()
-        (self._directory / _RDB).unlink(missing_ok=True)
+        (self._directory / _RDB).unlink(missing_ok=True)  # only a symlink or an unpacked copy
         if not file.is_unchanged:
             raise Refused(damage_refusal(file.path, "it was changed or removed during this run"))
         if _LOG_LOADED not in log:
@@ -213,6 +213,7 @@ class RdbServer:
         return f"/proc/self/fd/{descriptor}/{_SOCKET}"
 
     async def _is_running(self) -> bool:
+        """Return whether the server is starting or running. Also set its OOM score, if its pid is known."""
         self._guardian.poll()
         if pid := self._guardian.pids.get(self._number):
             _raise_oom_score(pid)
@@ -246,7 +247,8 @@ class RdbServer:
             hint = "set --server to a script that starts the server with that module"
             return self._load_error(reason, hint)
         damage_lines = [line for line in log.splitlines() if _LOG_DAMAGE.search(line)]
-        if damage_lines and self.loaded is None:
+        exited_while_loading = self.loaded is None
+        if damage_lines and exited_while_loading:
             reason = f'{self._binary.title} reports "{last_lines(damage_lines[0])}"'
             return Refused(damage_refusal(path, reason))
         if status < 0:
@@ -323,7 +325,8 @@ class RdbServers:
             self._deadline.note_progress(loaded_bytes, key=server)
             # Check the real memory use too. Keys may need more memory here than on the server that saved
             # them, because a server's settings decide how it encodes values.
-            if sum(other.used_memory for other in self.running.values()) > budget:
+            total_memory = sum(started.used_memory for started in self.running.values())
+            if total_memory > budget:
                 raise _OverBudget
 
         return await server.load(self._stack, self._on_exchange, progress=note_progress_and_check_budget)
@@ -360,7 +363,7 @@ async def rdb_servers(
                 if has_exited:
                     raise server.exit_error() from failed
             raise
-        await servers.stop()
+        await servers.stop()  # after an error, `stack` closes the guardian, which stops the servers
 
 
 @contextmanager
