@@ -58,7 +58,8 @@ class Kind(Enum):
     SETTINGS_LOWERED = auto()
     # The load is unknown, so a dry run cannot tell whether slots would move.
     LOAD_UNKNOWN = auto()
-    # This is reported immediately, because a later poll would not detect it again.
+    # Keys or writes may be lost, or deleted keys may come back. This is reported immediately, because a later
+    # poll would not detect it again.
     KEYS_AT_RISK = auto()
     # A node's memory is full. That does not keep nodes from joining, moving slots or restarting.
     MEMORY_FULL = auto()
@@ -224,7 +225,7 @@ class Problem(NamedTuple):
 
     @property
     def remedy(self) -> Remedy:
-        """The advice fields, for reuse in a problem that follows from this one."""
+        """The advice fields except `remarks`, for reuse in a problem that follows from this one."""
         return Remedy(
             hint=self.hint,
             server_steps=self.server_steps,
@@ -250,6 +251,7 @@ class Problem(NamedTuple):
             else:
                 steps.append(remarks)
         if len(steps) > 1:
+            # Number the steps. The number shifts a step's first line, so indent its other lines further too.
             indented = [step.replace("\n", "\n ") for step in steps]
             steps = [f"{number}. {step}" for number, step in enumerate(indented, start=1)]
         return "\n".join([*steps, *self.extra_lines])
@@ -272,7 +274,7 @@ class Problem(NamedTuple):
         retire: tuple[str, ...] = (),
         extra_lines: tuple[str, ...] = (),
     ) -> Problem:
-        """Return the problem with all of its advice replaced."""
+        """Return the problem with all of its advice replaced. Without arguments, the advice is removed."""
         return self._replace(
             hint=hint,
             remarks=(),
@@ -296,6 +298,7 @@ class Problem(NamedTuple):
 
     def with_resume_command(self, command: str) -> Problem:
         """Return the problem with the advice to run `command`, which resumes a run that stopped halfway."""
+        # After a signal, the resume command replaces any other advice.
         if self.exit in SIGNAL_EXITS or not self.advice:
             return self.with_hint(RESUME_HINT, extra_lines=(command,))
         # If the hint is followed by its own lines or commands, add nothing. Those commands may rescue keys,
@@ -317,7 +320,7 @@ def join_steps(*lines: str) -> str:
 
 
 # These four create a `Problem`, each with its own defaults.
-warning = partial(Problem, exit=Exit.DONE)
+warning = partial(Problem, exit=Exit.DONE)  # a warning does not make the command fail
 # A refusal hides `stranger` problems, which only report that a node knows an unlisted member. The refusal
 # says more about such members.
 refusal = partial(
@@ -405,7 +408,7 @@ class Interrupted(ClusterbootError):
 
 
 def worst_exit(exits: Iterable[Exit]) -> Exit:
-    """Return the worst of `exits`, in the order below, or DONE if there are none."""
+    """Return the worst of `exits`, in the order below, or DONE if none is a failure (MISSING is not)."""
     statuses = set(exits)
     order = (Exit.DEFECT, *SIGNAL_EXITS, Exit.USAGE, Exit.NODE, Exit.REFUSED, Exit.NOT_READY)
     for status in order:

@@ -25,7 +25,7 @@ def record_added_keys(node_id: str, keys: Sequence[Mapping[str, object]]) -> str
         with explain_os_errors():
             directory = private_directory("added", create=True)
             append_jsonl(directory / name, keys)
-    # Without new keys, there may still be a list from an earlier run.
+    # Look for the list even if there are no new keys, because an earlier run may have left one.
     with suppress(OSError, Refused):
         path = private_directory("added", create=False) / name
         return str(path) if path.exists() else None

@@ -63,7 +63,7 @@ def append_jsonl(path: Path, values: Iterable[Mapping[str, object]]) -> None:
         lines = b"".join(json.dumps(value).encode() + b"\n" for value in values)
         try:
             written = stream.write(lines)
-            if written < len(lines):
+            if written < len(lines):  # a disk that fills up cuts the write short, without an error
                 raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
             os.fsync(descriptor)
         except OSError:

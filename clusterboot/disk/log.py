@@ -41,7 +41,7 @@ class LogFile:
         self._path = path
         self._run_pid = run
         self._descriptor: int | None = None
-        self._error: OSError | None = None
+        self._error: OSError | None = None  # the first error in writing, which `_write` never raises
         # The prefix for the next line: a newline if the previous line was truncated.
         self._line_prefix = b""
 
@@ -53,6 +53,7 @@ class LogFile:
         """Log the arguments, which contain no secrets. Raises UsageError if the file is not writable."""
         self._write(clusterboot=__version__, arguments=arguments)
         if self._error is not None:
+            # The reason begins with the path, so the message reads "--log PATH cannot be written: …".
             raise usage_error(f"--log {self.loss_reason()}.", "choose another file") from self._error
 
     def __call__(self, exchange: Exchange) -> None:

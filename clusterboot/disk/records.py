@@ -134,20 +134,20 @@ def explain_os_errors() -> Iterator[None]:
 
 
 def record_path(key: str, kind: str = "spawned") -> Path:
-    """Return the path of the record for `key`, which may not exist."""
+    """Return the path of the record for `key`. The file may not exist."""
     return state_directory() / kind / f"{_file_stem(key)}.json"
 
 
 def servers_directory(key: str) -> Path:
-    """Return the real path of the directory for the servers of `key`, which may not exist."""
+    """Return the real path of the directory for the servers of `key`. The directory may not exist."""
     return Path(os.path.realpath(state_directory())) / "servers" / _file_stem(key)
 
 
 def make_servers_directory(key: str) -> Path:
     """Create the directory for the servers of `key` if necessary, and return its real path."""
     with explain_os_errors():
-        private_directory("servers", _file_stem(key), create=True)  # the returned path may contain symlinks
-    return servers_directory(key)
+        private_directory("servers", _file_stem(key), create=True)
+    return servers_directory(key)  # unlike the result of `private_directory`, this has symlinks resolved
 
 
 def _file_stem(key: str) -> str:
@@ -264,7 +264,7 @@ def _read_file(file: Path) -> tuple[str, RecordData]:
         is_own_file = stat.S_ISREG(info.st_mode) and info.st_uid == os.geteuid()
         if not is_own_file:
             raise corrupt_error(file, "it is not a regular file that you own")
-        raw = stream.read(MAX_BYTES + 1)
+        raw = stream.read(MAX_BYTES + 1)  # a longer record is cut off here, and then fails to parse
     try:
         content = json.loads(raw)
     except (ValueError, RecursionError):
@@ -330,7 +330,7 @@ def forget_lowered_settings(topology: Topology, names: Iterable[str]) -> None:
     with suppress(ClusterbootError):
         records, _invalid = read_all(_BORROWED)
         for key, record in records.items():
-            if addresses.isdisjoint(record):
+            if addresses.isdisjoint(record):  # a record maps addresses to settings
                 continue
             with lock_record(key, kind=_BORROWED, wait=_BORROWED_LOCK_SECONDS) as locked:
                 current = read(key, kind=_BORROWED) or {}  # it may have changed before the lock was taken

@@ -79,7 +79,7 @@ def write(path: str | os.PathLike[str], text: str, *, replace: bool) -> None:
         new_file = file  # mode "x" refuses an existing file, and the renaming below changes nothing
     try:
         with open(new_file, "x", encoding="utf-8") as stream, ExitStack() as cleanup:  # noqa: PTH123
-            cleanup.callback(os.unlink, new_file)
+            cleanup.callback(os.unlink, new_file)  # runs only if a step below fails
             stream.write(text)
             stream.flush()
             with suppress(FileNotFoundError):  # there may be no old file to take permissions from
@@ -169,7 +169,7 @@ def read_passwords(
     `time_left` returns the seconds until the deadline.
 
     Raises UsageError with a problem for each password that is unset or unreadable. Raises OutOfTime if
-    reading a file takes too long.
+    reading a password file or a TLS file takes too long.
     """
     auth_by_node = {node.name: node.auth or Auth() for node in topology.all_nodes}
     credential_by_auth: dict[Auth, Credential] = {}
@@ -188,8 +188,8 @@ def read_passwords(
     for path in (tls.ca, tls.cert, tls.key):
         if path is None:
             continue
-        # Read these files here first, with a timeout. `wire.tls` reads them in the event loop, which would
-        # block if the file system hangs.
+        # This read only checks that the file system does not hang. `wire.tls` later reads the file in the
+        # event loop, where a hang would block everything.
         _read_in_time(time_left(), f"the file {path}", partial(_try_read, path))
     return {name: credential_by_auth[auth] for name, auth in auth_by_node.items()}
 
@@ -214,10 +214,10 @@ def security_warnings(topology: Topology, file: str | os.PathLike[str]) -> tuple
     return tuple(warnings)
 
 
-def _read_in_time(seconds: float | None, source: str, read: Callable[[], T]) -> T:
-    """Return the result of `read`. After `seconds`, raise OutOfTime with a message that names `source`."""
+def _read_in_time(seconds: float | None, source: str, reader: Callable[[], T]) -> T:
+    """Return the result of `reader`. After `seconds`, raise OutOfTime with a message that names `source`."""
     try:
-        return call_with_timeout(seconds, read)
+        return call_with_timeout(seconds, reader)
     except TimeoutError:
         hint = "check the process that writes to it, or increase --timeout"
         message = f"timed out while reading {source}."

@@ -103,7 +103,8 @@ def installed_servers(preferred: str | None, option: str) -> Iterator[Binary]:
 
 def locate(command: str) -> str:
     """Return the absolute path of the server that `command` names, without running it."""
-    # Make the path absolute, because the server runs in another directory.
+    # The result must be absolute, because the server runs in another directory. Even a bare name may resolve
+    # to a relative path, if PATH has a relative entry.
     program = _expand_user(command).absolute() if os.sep in command else command
     path = shutil.which(program)
     if path is None:

@@ -161,7 +161,8 @@ def spawned_files(tls: Tls, directory: Path) -> Certificates:
 def prepare_certificates(tls: Tls, hosts: Collection[str], directory: Path) -> tuple[Path, ...]:
     """Make sure that spawned servers at `hosts` have a certificate that the topology accepts.
 
-    Creates the files if none of them exists, and returns the new files. Raises UsageError.
+    Creates the files if none of them exists. Returns the new files if the topology names a CA, and otherwise
+    an empty tuple. Raises UsageError.
     """
     files = spawned_files(tls, directory)
     certified_hosts = [tls.server_name] if tls.server_name else hosts

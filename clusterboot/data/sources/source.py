@@ -77,7 +77,7 @@ class FileSource:
         if self._session.selection.is_partial:
             # Leave the expired keys out of the total, because the server does not say which keys they were.
             return KeyTotals(keys=scan.keys, outdated=scan.skipped)
-        loaded = await self.load()
+        loaded = await self.load()  # the file is still loaded, so this only looks up its key count
         return KeyTotals(keys=loaded.keys - scan.skipped, outdated=scan.skipped)
 
     async def load(self) -> LoadedFile:
@@ -127,5 +127,5 @@ def unlikely_gaps(empty: Slots, used_count: int) -> Slots:
     miss_chance_per_try = _GAP_CHANCE ** (1 / tries)
     gap_share = 1 - miss_chance_per_try
     min_width = max(_MIN_GAP_SLOTS, SLOT_COUNT * gap_share)
-    # A range includes both ends, so `high - low` is one less than its width.
+    # Keep the ranges that exceed `min_width` by at least one slot. The width of a range is `high - low + 1`.
     return Slots.of((low, high) for low, high in empty.ranges if high - low >= min_width)
