@@ -43,7 +43,7 @@ from clusterboot.wire.replies import (
     raise_errors,
 )
 
-# Clients can create new keys after all listed keys have moved. A window fails after this many such rounds.
+# A window fails after this many rounds of moving all its keys, if clients keep creating new ones.
 _MAX_ROUNDS = 100
 
 ReportProgress = Callable[[Callable[[], Awaitable[int]]], AbstractAsyncContextManager[None]]
@@ -76,6 +76,7 @@ class WindowCopy:
         await self._move_keys()
         done = self._slots - Slots.from_numbers(self._state.stuck)
         if done:
+            # `_move_keys` has ended with the `look` that `finish` needs.
             await self._handover.finish(done)
         if problem := self._losses.memory_problem:
             raise NodeFailed(problem)
@@ -88,6 +89,7 @@ class WindowCopy:
         if opened:
             key_counts = await count_keys(self._fleet, source, opened)
             timeout = min(source.node_timeout, target.node_timeout)
+            # Measure one slot at a time, because `measure_keys` refuses only the slowest key that it sees.
             for slot in key_counts:
                 single_slot = Slots.from_numbers([slot])
                 sizes = await measure_keys(self._fleet, source, single_slot, key_counts, timeout)
@@ -125,7 +127,7 @@ class WindowCopy:
         """Open the slots on the source, and move keys until it has none left in any database."""
         source = self._source
         slots = self._slots
-        queries = self._listings(databases=[0])
+        queries = self._listing_commands(databases=[0])
         # From here on, the source redirects clients to the target for keys that it does not have.
         replies = await send_setslot(self._fleet, source, slots, "MIGRATING", self._target.id, then=queries)
         listed = self._parse_listings(queries, replies)
@@ -137,7 +139,7 @@ class WindowCopy:
             was_truncated = any(self._is_truncated(keys_by_slot) for keys_by_slot in listed.values())
             if not was_truncated:
                 complete_rounds += 1
-            queries = self._listings(databases)
+            queries = self._listing_commands(databases)
             from_source, from_target = await self._handover.look(
                 on_source=[KEYSPACE, *queries], on_target=[STATS]
             )
@@ -157,7 +159,7 @@ class WindowCopy:
                 raise NodeFailed(self._never_empty_problem(min(slots_with_keys)))
             databases |= unlisted
 
-    def _listings(self, databases: Iterable[int]) -> list[Command]:
+    def _listing_commands(self, databases: Iterable[int]) -> list[Command]:
         """Return the commands that list the next keys of each slot."""
         listings: list[Command] = []
         for slot in self._slots:
@@ -171,7 +173,7 @@ class WindowCopy:
     def _parse_listings(
         self, commands: Sequence[Command], replies: Sequence[Reply]
     ) -> dict[int, dict[int, list[str]]]:
-        """Return the keys that `_listings` has found, by database and slot."""
+        """Return the keys in the replies to `_listing_commands`, by database and slot."""
         raise_errors(self._source.name, *replies)
         listed: dict[int, dict[int, list[str]]] = {}
         database = 0
@@ -231,7 +233,10 @@ class CopyMover:
             await WindowCopy(sender, slots).move()
 
     async def must_wait(self, source: View, old_target: View, target: View) -> bool:
-        """Return whether the window must stay open until `old_target` is back from its failover."""
+        """Return whether the window must stay open until `old_target` is back from its failover.
+
+        `target` is the node that has replaced `old_target`, or the same node if it was not replaced.
+        """
         return target.id != old_target.id and claims_abandoned_imports(old_target)
 
     async def confirm_move(self, members: Successors, source: View, target: View, slots: Slots) -> None:

@@ -88,6 +88,7 @@ async def settle_slots(
         if not unserved_keys:
             return waited
     views = await _watch_for_moves(fleet, names)
+    # Check again, because the slots may have settled during the watch.
     unserved_keys = await count_unserved_keys(fleet, views.values())
     if needs_settling(views) or unserved_keys:
         await finish_slots(fleet, views, mover, unserved_keys, served)
@@ -110,7 +111,8 @@ async def finish_slots(
     for assignment in todo.add_slots:
         await _assign_slots(fleet, views, views[assignment.node], assignment.slots)
         mover.report(StepDone(assignment))
-    # After its source has failed over, a target reports the cluster as down until it knows the new owner.
+    # Correct the owners before any keys move. After its source has failed over, a target reports the cluster
+    # as down until it knows the new owner.
     for correction in todo.set_owners:
         await send_setslot(fleet, views[correction.node], correction.slots, "NODE", correction.owner_id)
     if todo.add_slots:
@@ -135,13 +137,13 @@ async def _reopen(fleet: Asker, source: View, target: View, slots: Slots, mover:
     await send_setslot(fleet, target, slots, "IMPORTING", source.id)
     # On the source, skip the slots that are already migrating. SETSLOT would count as a write, and
     # `outdated_keys` finds nothing after a write.
-    stable_slots = slots - Slots.from_numbers(slot for slot, _ in source.me.migrating)
-    await send_setslot(fleet, source, stable_slots, "MIGRATING", target.id)
-    # Only a promoted replica has outdated values. Normally, a promoted replica has no migrating slots, so
-    # check only the stable slots. A source with migrating slots was not a replica, and may have newer values.
-    # But Valkey 8 and later replicate SETSLOT, so on those versions all slots must be checked.
+    newly_migrating = slots - Slots.from_numbers(slot for slot, _ in source.me.migrating)
+    await send_setslot(fleet, source, newly_migrating, "MIGRATING", target.id)
+    # Only a promoted replica has outdated values. A source that was already migrating a slot was not a
+    # replica, and may have newer values, so that slot is not checked. The exception is Valkey 8 and later,
+    # where replicas inherit migrating slots. On those versions, all slots must be checked.
     replicates_setslot = source.kind == "valkey" and source.version.major >= 8
-    suspect_slots = slots if replicates_setslot else stable_slots
+    suspect_slots = slots if replicates_setslot else newly_migrating
     with suppress(Refused):  # if neither value can be removed, the copy runs into the same refusal later
         await mover.conflicts.prefer_target(source, target, suspect_slots)
 
@@ -340,9 +342,10 @@ async def _differing_keys(
 ) -> list[str]:
     """Return the `keys` that are missing or have a different value on `valid_on`, the authoritative nodes."""
     found_on: dict[str, View] = {}
-    for view in reversed(valid_on):  # the owner's values take precedence
+    for view in reversed(valid_on):  # the owner is first in `valid_on`, and must override the others
         replies = await ask_per_key(fleet, view.name, database, "EXISTS", keys)
         found_on |= {key: view for key, reply in zip(keys, replies, strict=True) if reply == 1}
+    # Compare small keys in bulk first. Keys that are not proven equal that way are then compared one by one.
     same: set[str] = set()
     for view in valid_on:
         shared = [key for key in keys if found_on.get(key) is view]

@@ -59,6 +59,7 @@ class JobPace(ABC):
     def next_window(self, remaining: Sequence[int], keys: Mapping[int, int], served: int) -> Sequence[int]:
         """Return as many slots from the start of `remaining` as one job may move, at least one.
 
+        `keys` has the key count of each slot, whereas `self.keys` is the limit on the job's total.
         `served` is the number of slots that the target owns so far. Only `CopyPace.next_window` uses it.
         """
         return leading_slots(remaining[: self.slots], keys, limit=self.keys)

@@ -25,7 +25,7 @@ def pace_for(source: View) -> JobPace:
 
 
 async def cancel_jobs(fleet: Asker, jobs: Iterable[Job], views: Views) -> None:
-    """Cancel jobs. `jobs` has each job as its source lists it and as its target lists it."""
+    """Cancel jobs. A job can be in `jobs` twice: as its source lists it, and as its target lists it."""
     entries_by_id = group_pairs((job.id, job) for job in jobs)
     for entries in entries_by_id.values():
         node = views[entries[0].node]  # the source or the target

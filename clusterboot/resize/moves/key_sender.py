@@ -88,8 +88,8 @@ def migrate_address(fleet: Asker, source: View, target: View) -> tuple[str, int]
     """Return the address at which `source` can reach `target` with MIGRATE.
 
     Normally, this is the target's address in the source's CLUSTER NODES. But that address may be meant for
-    clients. In that case, use the target's cluster-announce-ip. If the target has no such setting, use the IP
-    address at which clusterboot reaches the target.
+    clients, or the source may mishandle the target's bus messages. In those cases, use the target's
+    cluster-announce-ip. Without that setting, use the IP address at which clusterboot reaches the target.
     """
     peer = source.line_for(target.id)
     listed_ip = peer.ip if peer else ""
@@ -185,7 +185,7 @@ class KeySender:
         for reply, keys in unanswered + rejected:
             self._record_or_raise(reply, database, keys)
         for reply, keys in failed:
-            # The MIGRATE failed because one of its keys was rejected or is large, or the target stalled.
+            # An unanswered MIGRATE had a large key, or its target stalled. Rule out the keys that are small.
             harmless: set[str] = set()
             if _is_unanswered(reply):
                 harmless = await self._harmless_keys(database, keys)
@@ -325,8 +325,9 @@ class KeySender:
         timeout = self._reply_timeout
         async with unwatch_on_exit(fleet, target):
             await ask_in_db(fleet, target, database, ("WATCH", key), asking=True, timeout=timeout)
-            [exists] = await self._ask(database, ("EXISTS", key))
+            [exists] = await self._ask(database, ("EXISTS", key))  # on the source
             deletions: list[Command] = [("DEL", key)] if exists == 1 else []
+            # Without a deletion, the empty transaction only ends the WATCH.
             transaction: list[Command] = [("MULTI",), *deletions, ("EXEC",)]
             await ask_in_db(fleet, target, database, ASKING, *transaction, timeout=timeout)
         if deletions:  # the source still had the key, so DEL was sent

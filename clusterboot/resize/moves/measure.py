@@ -107,7 +107,7 @@ async def measure_moves(
             if login_problem:
                 denied.append(login_problem)
         problems += await _database_refusals(fleet, pairs, views)
-        slots_by_source = {name: _outgoing_slots(steps, name) for name, _ in pair_names}
+        slots_by_source = {name: _outgoing_slots(steps, name) for name, _target in pair_names}
         # Query the slots' current owner. A source may still be a replica that takes over before the move.
         owner_by_source = {name: views.primary_of(views[name]) for name in slots_by_source}
         counting = [
@@ -147,6 +147,7 @@ async def measure_moves(
         raise error_from((*problems, *denied, *failures)) from failed
     if problems or denied:
         raise error_from((*problems, *denied))
+    # `key_bytes` is indexed by slot, so all moves can share it.
     return tuple(move._replace(key_bytes=key_bytes) for move in moves)
 
 
@@ -247,7 +248,8 @@ async def job_login_problem(fleet: Asker, source: View, target: View, failure: s
     else:
         dry_runs = [("ACL", "DRYRUN", user, *test) for test in _LOGIN_TESTS]
         replies = await fleet.ask(target.name, *dry_runs)
-        # The reply is OK or names the missing permission. An error means that we may not run ACL DRYRUN.
+        # Only a reply that names a missing permission proves a problem. Such a reply is neither OK nor an
+        # error. An error means that we may not run ACL DRYRUN.
         if all(reply == "OK" or isinstance(reply, Rejected) for reply in replies):
             return None
     message = f"{target.name} does not allow the user {user} to migrate slots, but {source.name} logs in as "

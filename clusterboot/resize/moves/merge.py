@@ -63,7 +63,9 @@ async def nodes_to_merge(fleet: Asker, views: Views, unserved: Container[str]) -
             return False
         if view.me.importing:
             return True
-        return view.version.major >= 7  # Redis 6.2 does not report whether it has read an RDB file
+        # The only evidence left is `has_loaded_keys`. It proves nothing on Redis 6.2, which does not report
+        # whether it has read an RDB file.
+        return view.version.major >= 7
 
     candidates = []
     for view in views.primaries:
@@ -173,6 +175,7 @@ class Merge:
             added_count = self._added.pop(view.name, 0)
             file = self._record_added(view.id, ())  # adds nothing, and returns the file if there is one
             if added_count > 0 or file:
+                # If only a killed run has added keys, their number is unknown.
                 amount = count_of(added_count, "key") if added_count > 0 else "keys"
                 message = f"recovered {amount} that only {view.name} had. "
                 message += "This can include writes that no other node had, but also keys that clients had "

@@ -232,6 +232,7 @@ class Mover:
             return self._schedule.reserve(source, step.peer, exclusive=mover.pace.exclusive)
 
         def keep_idle(name: str) -> AbstractAsyncContextManager[None]:
+            # Reserve the node as if it were the source. That keeps it out of all other windows.
             return reserve(members.original(name))
 
         async def clear_flags() -> None:
@@ -243,7 +244,8 @@ class Mover:
             async with reserve(step.node):
                 if self._stopping:
                     return
-                served_slot_count = self._slot_count(members.current(step.peer))
+                current_target = members.current(step.peer)  # a replica may have replaced `target` by now
+                served_slot_count = self._slot_count(current_target)
                 if served_slot_count > 0:
                     window = mover.pace.next_window(remaining, keys, served_slot_count)
                 else:
@@ -264,6 +266,7 @@ class Mover:
         return not remaining
 
     def _slot_count(self, target: View) -> int:
+        """Return the number of slots in `target`'s view, plus the number that this mover has moved to it."""
         return len(target.me.slots) + self._received[target.id]
 
     async def _move_window(self, step: MoveSlots, slots: Slots, mover: CopyMover | JobMover) -> None:
@@ -327,7 +330,8 @@ class Mover:
     def _warn_of_lost_writes(self, failed: NodeFailed) -> None:
         for problem in failed.problems:
             if problem.kind is Kind.KEYS_AT_RISK:
-                self.warn(problem._replace(exit=Exit.DONE))
+                as_warning = problem._replace(exit=Exit.DONE)  # a warning does not fail the run
+                self.warn(as_warning)
 
     async def _has_recovered(self, source: View, target: View, failed: NodeFailed) -> bool:
         """Return whether a window can be retried because the cluster was only down for a while.

@@ -65,7 +65,9 @@ async def cancel(fleet: Asker, jobs: Iterable[Job]) -> None:
             on_source.append(job)
         else:
             on_target.append(job)
-    canceled_count: Reply = 0  # the reply to the latest CANCEL
+    # The reply to the latest CANCEL. A task normally has one entry on each side, so the check for the source
+    # sees the target's reply.
+    canceled_count: Reply = 0
     for job in on_target:
         [canceled_count] = await fleet.ask(job.node, (*_MIGRATION, "CANCEL", "ID", job.id))
     for job in on_source:
@@ -104,7 +106,7 @@ class TaskWindow(Window):
                 return None
             running_task = await self._read_task(self.target)
             if running_task is not None:
-                return None
+                return None  # an earlier attempt or a killed run has started this very task
             if any(phrase in reply for phrase in _BUSY_ERRORS):
                 raise Refused(slots_moving_refusal(self.target.name, reply))
             rejection = NodeFailed(explain_reply(reply, self.target.name))
@@ -123,12 +125,12 @@ class TaskWindow(Window):
         Cancels a task that keeps failing. Raises NodeFailed if the task does not start, the source has died,
         or the target loses keys.
         """
-        start = now()
-        start_deadline = start + _START_SECONDS
+        waiting_since = now()
+        start_deadline = waiting_since + _START_SECONDS
         while True:
             task = await self._read_target_task()
             if self._losses.memory_problem or self._losses.rejection_problem(moved=task.moved):
-                await self._abort(task)
+                await self._abort(task)  # always raises
             if task.moved:
                 return await self._wait_for_source(task)
             if task.ended or now() > end:
@@ -148,13 +150,14 @@ class TaskWindow(Window):
                     raise Refused(slots_moving_refusal(self.source.name, task.message))
                 return task._replace(ended=True)
             # Poll often at first, because a short task leaves little time to cancel it.
-            elapsed = now() - start
+            elapsed = now() - waiting_since
             await asyncio.sleep(min(FAST_POLL_SECONDS, elapsed / 10))
 
     async def _abort(self, task: Job) -> None:
         """Cancel the task if it is still running, and raise NodeFailed with what the target has lost."""
         if not task.ended:
             # Skip `self.cancel`, which polls both nodes first. The task may complete at any moment.
+            # The source's entry is derived from the target's entry instead.
             at_source = task._replace(node=self.source.name, exports=True)
             await cancel(self.fleet, [task, at_source])
             task = await self._read_target_task()
@@ -167,7 +170,8 @@ class TaskWindow(Window):
         for view in (self.target, self.source):
             with suppress(NodeFailed):  # the node may have died, taking the task with it
                 tasks.append(await self._read_task(view))
-        await cancel(self.fleet, [task for task in tasks if task is not None and not task.ended])
+        running = [task for task in tasks if task is not None and not task.ended]
+        await cancel(self.fleet, running)  # the module's function, not this method
 
     async def _read_target_task(self) -> Job:
         """Return the task as the target lists it, or its outcome if it is no longer listed."""
@@ -227,7 +231,7 @@ class RedisPace(JobPace):
     """Limits the size of a task, so that it takes about as long as `ideal_seconds` allows.
 
     The write pause does not limit the size, because the pause lasts only a few milliseconds for any task. But
-    every task needs a fork, and a fork takes longer than that if the source has a lot of data.
+    every task needs a fork, and a fork takes longer than the pause if the source has a lot of data.
     """
 
     exclusive = True
@@ -250,7 +254,7 @@ class RedisPace(JobPace):
     def learn(self, slots: int, keys: int, paused: float, seconds: float) -> None:
         """Adjust the pace after a task that took `seconds` and blocked its source for `paused` seconds."""
         ideal_seconds = self.ideal_seconds(paused)
-        was_near_limit = keys > self.keys // 2
+        was_near_limit = keys > self.keys // 2  # `keys` is what the task moved, and `self.keys` is the limit
         if was_near_limit or seconds > ideal_seconds:
             ideal_factor = ideal_seconds / max(seconds, 0.001)
             factor = min(8.0, max(0.25, ideal_factor))
