@@ -22,6 +22,7 @@ _POLL_SECONDS = 0.02
 _MAX_WAIT_SECONDS = 5.0
 # Max keys in one pipeline.
 _BATCH_KEYS = 1000
+# The warning shows at most this many characters of a key.
 _MAX_KEY_CHARS = 60
 
 

@@ -80,7 +80,7 @@ class Schedule:
             self._imports[target] -= 1  # do not wait for the caller's own import
             try:
                 async with self._changed:
-                    self._changed.notify_all()
+                    self._changed.notify_all()  # another caller may be waiting for that count to drop
                     await self._changed.wait_for(lambda: self._imports[target] == 0)
             finally:
                 self._imports[target] += 1

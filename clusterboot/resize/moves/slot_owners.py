@@ -38,8 +38,9 @@ _RESEND_SECONDS = 1.0
 _AGREE_SECONDS = 30.0
 # Max seconds for a node to hear from another node.
 GOSSIP_SECONDS = 10.0
-# Max seconds for Redis to delete the keys of slots that it has migrated atomically.
-_TRIM_SECONDS = 10.0
+# Max seconds for retrying a rejected SETSLOT. That is enough for Redis to delete the keys of slots that it
+# has migrated atomically.
+_SETSLOT_RETRY_SECONDS = 10.0
 _BUMP_EPOCH: Command = ("CLUSTER", "BUMPEPOCH")  # a no-op if the node already has the highest epoch
 # Max SETSLOTs per request, because the node serves no clients while it runs a request.
 _MAX_SETSLOTS = 64
@@ -70,6 +71,7 @@ async def wait_for_agreement(
     """
     disagreeing = list(names)
     start = now()
+    target_grace_seconds = _RESEND_SECONDS  # the target gets one resend interval to list itself as the owner
     # With -inf, members are told at once. Where SETSLOT waits for the replicas, gossip is faster than
     # telling, so the members are first told after a second.
     last_told = start if replicates_setslot(target) else -inf
@@ -85,25 +87,26 @@ async def wait_for_agreement(
             return False
         return lists_as_owner(peers, target, slots)
 
-    async def ask_again() -> list[str]:
+    async def ask_and_tell() -> list[str]:
         """Return the members that still disagree. After telling members, ask them again without a pause."""
         nonlocal disagreeing, last_told  # both carry over from one poll to the next
-        answers = await asyncio.gather(*map(agrees, disagreeing))
-        disagreeing = [name for name, agreed in zip(disagreeing, answers, strict=True) if not agreed]
-        is_resend_due = now() - last_told > _RESEND_SECONDS
-        if target.name in disagreeing:
-            if now() - start > _RESEND_SECONDS:  # also the time that the target gets to list itself
-                message = f"{target.name} received {slots.phrase} but is no longer the owner: another node "
-                message += "has taken over."
-                raise NodeFailed.of("slots-disagree", message, node=target.name, hint=RESUME_HINT)
-        elif disagreeing and tell is not None and is_resend_due:
-            last_told = now()
-            # Gossip would also tell the members, since the target has a new epoch, but gossip takes longer.
-            await asyncio.gather(*map(tell, disagreeing))
-            return await ask_again()  # tells no one again until the next resend is due
-        return disagreeing
+        while True:
+            answers = await asyncio.gather(*map(agrees, disagreeing))
+            disagreeing = [name for name, agreed in zip(disagreeing, answers, strict=True) if not agreed]
+            is_resend_due = now() - last_told > _RESEND_SECONDS
+            if target.name in disagreeing:
+                if now() - start > target_grace_seconds:
+                    message = f"{target.name} received {slots.phrase} but is no longer the owner: "
+                    message += "another node has taken over."
+                    raise NodeFailed.of("slots-disagree", message, node=target.name, hint=RESUME_HINT)
+            elif disagreeing and tell is not None and is_resend_due:
+                last_told = now()
+                # Gossip would also tell the members, since the target has a new epoch, but that takes longer.
+                await asyncio.gather(*map(tell, disagreeing))
+                continue
+            return disagreeing
 
-    still_disagreeing = await poll_while(ask_again, _AGREE_SECONDS, FAST_POLL_SECONDS)
+    still_disagreeing = await poll_while(ask_and_tell, _AGREE_SECONDS, FAST_POLL_SECONDS)
     if still_disagreeing:
         raise NodeFailed(_disagreement_problem(still_disagreeing[0], target, slots))
 
@@ -191,7 +194,7 @@ async def send_setslot(
             return failed
         return None
 
-    failed = await poll_while(try_send, _TRIM_SECONDS, FAST_POLL_SECONDS)
+    failed = await poll_while(try_send, _SETSLOT_RETRY_SECONDS, FAST_POLL_SECONDS)
     if failed:
         raise failed
     are_queries_answered = len(query_replies) == len(then)
@@ -250,11 +253,12 @@ class Handover:
 
         async def look_again() -> bool:
             await self.look()
-            return self._is_epoch_unknown(slots)
+            return self._must_wait_for_gossip(slots)
 
-        if self._is_epoch_unknown(slots):
-            still_unknown = await poll_while(look_again, GOSSIP_SECONDS)
-            if still_unknown:
+        # Check the caller's `look` first. Normally, no other look is needed.
+        if self._must_wait_for_gossip(slots):
+            timed_out = await poll_while(look_again, GOSSIP_SECONDS)
+            if timed_out:
                 raise node_changed_error(source, f"{target.name} disagrees about its role, state or epoch")
         # The move continues even if the user may not run BUMPEPOCH. The target's epoch then still rises with
         # each importing slot that the target claims.
@@ -270,11 +274,11 @@ class Handover:
             # SETSLOT, or disconnects in the case of Valkey 8. Ignore the error in that case only.
             if failed.problems[0].kind is Kind.SETSLOT_AT_REPLICA:
                 return
-            [source_line] = await read_peers(fleet, source)
-            if source_line.primary_id != target.id:
+            [source_own_line] = await read_peers(fleet, source)
+            if source_own_line.primary_id != target.id:
                 raise
 
-    def _is_epoch_unknown(self, slots: Slots) -> bool:
+    def _must_wait_for_gossip(self, slots: Slots) -> bool:
         """Return whether the target has yet to learn the source's epoch, or to see it as a healthy primary.
 
         Raises NodeFailed if the source is no longer migrating `slots`.
@@ -285,19 +289,20 @@ class Handover:
         [sender] = _parse_lines(self._source_nodes, source)  # the source as it sees itself
         if sender.is_replica or not migrating.issubset(sender.migrating):
             raise node_changed_error(source, "it is no longer migrating these slots")
+        source_epoch = sender.epoch
         seen_by_target = {peer.id: peer for peer in _parse_lines(self._target_nodes, target, source)}
-        source_line = seen_by_target.get(source.id)  # the source as the target sees it
-        if source_line is None:
+        source_seen_by_target = seen_by_target.get(source.id)
+        if source_seen_by_target is None:
             return True
-        if source_line.is_replica or source_line.flags & UNHEALTHY_FLAGS:
+        if source_seen_by_target.is_replica or source_seen_by_target.flags & UNHEALTHY_FLAGS:
             return True
         # If two nodes claim a slot, the higher epoch wins. The target's new epoch is based on the highest
         # epoch that the target knows, so the target must know the source's epoch.
-        if source_line.epoch < sender.epoch:
+        if source_seen_by_target.epoch < source_epoch:
             return True
         # Also wait if the two nodes have the same epoch, because one of them gets a new epoch within moments.
-        target_line = seen_by_target[target.id]
-        return sender.epoch == target_line.epoch
+        target_epoch = seen_by_target[target.id].epoch
+        return source_epoch == target_epoch
 
     async def _try_to_gain_highest_epoch(self) -> bool:
         """Give the target the highest epoch, unless it already has it. Return False if that is rejected."""
@@ -334,5 +339,6 @@ async def read_peers(fleet: Asker, view: View, *others: View) -> list[Peer]:
 
 def _parse_lines(reply: Reply, view: View, *others: View) -> list[Peer]:
     """Parse `view`'s CLUSTER NODES reply. Return only its own line and the lines that describe `others`."""
+    # `view` is passed twice: as the node that has replied, and as one of the nodes whose lines are wanted.
     wanted = (view, *others)
     return parse_peers(reply, view, *wanted)

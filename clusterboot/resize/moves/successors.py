@@ -68,7 +68,7 @@ class Successors:
         return self.views[name]
 
     def original(self, name: str) -> str:
-        """Return the original primary that `name` has replaced, or `name` if it has replaced none."""
+        """Return the original primary that `name` has replaced, or `name` if it is an original primary."""
         return next(primary for primary in self._original_primaries if self.current(primary).name == name)
 
     async def read_own_slots(self) -> Views:
@@ -165,6 +165,7 @@ class Successors:
         former = [view for view in self._shard_by_primary_id[primary.id] if view.id in listed_primary_ids]
         if not former:
             return False
+        # `primary.peers` may be outdated, so ask whether these nodes are still listed as primaries.
         latest = await slot_owners.read_peers(self._fleet, primary, *former)
         return any(not peer.is_replica for peer in latest if not peer.myself)
 
@@ -216,7 +217,7 @@ class Successors:
         The `setslots` are sent to the new primary while its writes are paused. If the pause succeeded, the
         keys from `find_outdated` are also deleted there before clients can write again.
         """
-        shard = self._shard_by_primary_id[dead.id]
+        shard = self._shard_by_primary_id[dead.id]  # includes `dead`, which may come back as the primary
         waiting = [
             asyncio.create_task(self._wait_for_promotion(view, setslots, find_outdated)) for view in shard
         ]
@@ -248,6 +249,7 @@ class Successors:
         Raises NodeFailed if another node answers at its address.
         """
         name = view.name
+        # Every poll renews the pause, so that writes are already paused when the node is promoted.
         pause_commands = [_CLIENT_PAUSE] if setslots else []
         while True:
             try:

@@ -86,13 +86,14 @@ class JobWindow(Window):
             if not isinstance(reply, Rejected):
                 return None
             is_migrating = "already migrating" in reply
-            not_served = "not served by this node" in reply
-            if is_migrating or not_served:
+            is_unserved = "not served by this node" in reply
+            if is_migrating or is_unserved:
                 # The rejection may be due to this very job, if an earlier attempt has started it.
                 job, _ = await self._read_jobs()
                 if job is not None:
                     # Slots are "not served" once the job has moved them, and "migrating" while it runs.
-                    explains_reply = job.moved if not_served else not job.ended
+                    is_running = not job.ended
+                    explains_reply = job.moved if is_unserved else is_running
                     if explains_reply:
                         return None
             # Blame another job only at the second such reply in a row. After the first reply, the job that
@@ -129,8 +130,8 @@ class JobWindow(Window):
         last_seen_unpaused = start
         while True:
             clients_info = await self.ask(self.source, _INFO_CLIENTS)
-            paused = _PAUSED in as_text(clients_info)
-            if paused:
+            is_paused = _PAUSED in as_text(clients_info)
+            if is_paused:
                 was_paused = True
                 # Wake up the target; any request does that. An idle target would not claim the slots until
                 # its next tick, up to 100 ms later, and writes would stay paused until then.
@@ -139,7 +140,7 @@ class JobWindow(Window):
             else:
                 longest_pause = max(longest_pause, now() - last_seen_unpaused)
                 last_seen_unpaused = now()
-            has_resumed = was_paused and not paused
+            has_resumed = was_paused and not is_paused
             if has_resumed or now() >= next_listing_at:
                 listing_start = now()
                 job, all_jobs = await self._read_jobs()
@@ -155,7 +156,7 @@ class JobWindow(Window):
                 elif now() - stuck_since > STARVED_SECONDS and self._is_only_job(all_jobs):
                     self.starved = True
                     await self.ask(self.source, CANCEL_JOBS)
-            await asyncio.sleep(_poll_interval(now() - start, paused=paused))
+            await asyncio.sleep(_poll_interval(now() - start, paused=is_paused))
 
     async def cancel(self) -> None:
         """Cancel the job, unless the source also runs another job. Valkey can only cancel all jobs."""
@@ -177,8 +178,9 @@ class JobWindow(Window):
 
         Until the job stops there, the target is still deleting keys in these slots.
         """
-        if not job.ended or job.moved:
-            return job  # the job has not failed
+        has_failed = job.ended and not job.moved
+        if not has_failed:
+            return job
         deadline = now() + MAX_SILENT_SECONDS
         while True:
             reply = await self.ask(self.target, LIST_JOBS)
@@ -246,9 +248,9 @@ class ValkeyPace(JobPace):
     # A small job moves up to this many slots.
     _SMALL_SLOTS = 600
     # Large jobs are used instead if _SMALL_SLOTS slots hold, on average, more than this many keys or bytes.
-    _MANY_KEYS = 25_000
-    _MANY_BYTES = 50_000_000
-    # The number of keys in the first job.
+    _KEY_THRESHOLD = 25_000
+    _BYTE_THRESHOLD = 50_000_000
+    # The number of keys in the first job, unless that many keys would exceed _BYTE_THRESHOLD.
     _SMALL_JOB_KEYS = 8_000
     _LARGE_JOB_KEYS = 25_000
     # The seconds for which a job should block its source.
@@ -266,22 +268,22 @@ class ValkeyPace(JobPace):
 
     def __init__(self, source: View) -> None:
         """Start with a job that is short even on a slow host or with large values."""
-        keys_in_many_bytes = max(1, self._MANY_BYTES // self.average_key_bytes(source))
-        many_keys = min(self._MANY_KEYS, keys_in_many_bytes)
+        byte_threshold_in_keys = max(1, self._BYTE_THRESHOLD // self.average_key_bytes(source))
+        large_job_threshold = min(self._KEY_THRESHOLD, byte_threshold_in_keys)
         slot_count = len(source.me.slots)
         if slot_count:
             keys_per_small_job = source.key_count * self._SMALL_SLOTS / slot_count
-            needs_large_jobs = keys_per_small_job > many_keys
+            needs_large_jobs = keys_per_small_job > large_job_threshold
         else:
             needs_large_jobs = source.key_count > 0
         if needs_large_jobs:
             self._max_slots = SLOT_COUNT
             self._ideal_pause = self._LARGE_JOB_PAUSE
-            self.keys = min(self._LARGE_JOB_KEYS, keys_in_many_bytes)
+            self.keys = min(self._LARGE_JOB_KEYS, byte_threshold_in_keys)
         else:
             self._max_slots = self._SMALL_SLOTS
             self._ideal_pause = self._SMALL_JOB_PAUSE
-            self.keys = min(self._SMALL_JOB_KEYS, keys_in_many_bytes)
+            self.keys = min(self._SMALL_JOB_KEYS, byte_threshold_in_keys)
         self.slots = self._max_slots
         self._min_keys = max(1, self.keys // 16)
         self._shortest_pause = inf
@@ -297,7 +299,10 @@ class ValkeyPace(JobPace):
         return allowed[: len(even_share) + 1]  # `leading_slots` rounds down, so allow one more slot
 
     def learn(self, slots: int, keys: int, paused: float, seconds: float) -> None:
-        """Adjust the pace after a job that took `seconds` and blocked its source for `paused` seconds."""
+        """Adjust the pace after a job that took `seconds` and blocked its source for `paused` seconds.
+
+        `slots` and `keys` are what that job moved. `self.slots` and `self.keys` are the limits to adjust.
+        """
         noticeable = paused > self._NOTICEABLE_SECONDS
         self.rest_seconds = min(paused / 2, self._MAX_REST_SECONDS) if noticeable else 0.0
         self._jobs_since_starved += 1

@@ -89,8 +89,8 @@ class DiskUpdate:
                 return False
             if disk.view.name in self._names_that_had_keys:
                 return True
-            # No INFO field shows whether a SAVE came after an atomic move. So any SAVE is accepted unless
-            # writes have followed it. Otherwise, every rerun would save again.
+            # No INFO field shows whether a SAVE came after an atomic move. To keep every rerun from saving
+            # again, a node counts as saved if it has run SAVE at any time, and has had no writes since.
             unsaved = disk.has_unsaved_writes or "cmdstat_save" not in disk.info
             shard_may_have_sent = views.primary_of(disk.view).name in senders
             return shard_may_have_sent and disk.has_stale_rdb and unsaved
@@ -98,7 +98,10 @@ class DiskUpdate:
         return [disk for disk in drained if is_stale(disk)]
 
     async def _earlier_targets(self, views: Views) -> set[str]:
-        """Return the nodes of all shards that may have received keys in a killed run and not saved them."""
+        """Return the nodes of all shards that may have received keys in a killed run and not saved them.
+
+        Returns no nodes if this run has not moved or repaired any slots.
+        """
         if not self._has_moved:
             return set()
         sources = self._saves.sources

@@ -42,7 +42,7 @@ async def measure_slots(run: Run, goal: Goal) -> Goal:
     run.report(Note("measuring the contents of the slots"))
     contents = await read_contents(run.fleet, _owners(goal), balance)
     if balance == "load":
-        contents = contents._replace(load=await _measure_load(run, goal))
+        contents = contents._replace(load=await _count_load_with_retries(run, goal))
     run.rebalance.contents = contents
     goal = await poll_goal(run)
     # Note progress, because the next checks may list the same keys again, and a repeat is not progress. This
@@ -52,7 +52,7 @@ async def measure_slots(run: Run, goal: Goal) -> Goal:
     return goal
 
 
-async def _measure_load(run: Run, goal: Goal) -> dict[int, int]:
+async def _count_load_with_retries(run: Run, goal: Goal) -> dict[int, int]:
     """Return the load of each slot.
 
     The measurement is repeated if a node restarts or takes over in the meantime. Such a node has counted only
@@ -61,7 +61,7 @@ async def _measure_load(run: Run, goal: Goal) -> dict[int, int]:
     retry_note = ""  # added to the countdown messages of a repeated measurement
     while True:
         ownership_before = _ownership(goal)
-        # Both a result and an error count only if the owners are still the same afterward.
+        # If the owners change during the measurement, its result or error is discarded.
         try:
             load = await _count_load(run, _owners(goal), retry_note)
         except (NodeFailed, Refused):
@@ -97,7 +97,7 @@ async def _count_load(run: Run, owners: Sequence[View], retry_note: str) -> dict
     for value, names in names_by_value.items():
         await run.boost.borrow(names, slot_stats=value)
 
-    async def wait() -> None:
+    async def count_down() -> None:
         for seconds_left in range(_LOAD_SECONDS, 0, -_COUNTDOWN_SECONDS):
             run.report(Note(f"measuring slot load{retry_note}: {seconds_left} s left"))
             # All repeated measurements have the same `retry_note`, so only the first repeat counts as
@@ -106,7 +106,7 @@ async def _count_load(run: Run, owners: Sequence[View], retry_note: str) -> dict
             note_progress(-seconds_left, key=("load", retry_note))
             await asyncio.sleep(min(seconds_left, _COUNTDOWN_SECONDS))
 
-    load = await measure_load(run.fleet, owners, wait)
+    load = await measure_load(run.fleet, owners, count_down)
     borrowed_names = chain.from_iterable(names_by_value.values())
     await run.boost.revert_borrowed(borrowed_names)
     if not load:

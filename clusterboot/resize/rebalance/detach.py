@@ -57,7 +57,8 @@ async def detach(
             await _check_spare(fleet, step)  # again, because the check must directly precede the reset
         # With `seconds=0.0` there is no retry, so the step is sent only directly after the check.
         await send_or_fail(actor, [step], views, seconds=0.0, then=commands_after_reset(disk))
-        # `then` has already sent the saves. Repeat them, this time checking that the files get written.
+        # `disk.commands_after_reset` names only the saves among the commands that `then` has already sent.
+        # Repeat the saves, this time checking that the files get written.
         disk_warnings = await persist(fleet, disk, disk.commands_after_reset)
         warn(disk_warnings)
 

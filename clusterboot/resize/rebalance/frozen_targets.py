@@ -58,9 +58,10 @@ class FrozenTargets:
         raise_problems(lost_writes_problem(candidate, views) for candidate in self._candidates.values())
         # Keep a candidate for the next check while its target is still a primary. If the target and the
         # replica have equal epochs, the target may yet win.
-        primaries = {view.name for view in views.primaries}
+        current_primaries = {view.name for view in views.primaries}
         for name, candidate in list(self._candidates.items()):
-            if candidate.primary.name not in primaries:
+            target = candidate.primary  # the replica's primary before the move
+            if target.name not in current_primaries:
                 del self._candidates[name]
 
     def _stop_watching(self) -> None:
@@ -86,6 +87,7 @@ class FrozenTargets:
         """Raise the epoch of `elected` with the help of another primary. Returns whether that worked."""
         others = [view for view in views.primaries if view.id != target.id]
         while others:
+            # `target` stands for the shard of `elected`, because moves keep the names in their plan.
             async with self._mover.idle_primary(target, others) as other:
                 with suppress(NodeFailed):
                     raised = await self._raise_both_epochs(elected, other)

@@ -71,11 +71,11 @@ def needed_permissions(run: Run, goal: Goal, *, unserved: bool) -> Iterator[tupl
     # Keys in open slots and unreachable keys are always copied, even if the servers can migrate atomically.
     copies_keys = needs_settling(views) or unserved
     # If replicas change primaries in the last stage, slots may have to move afterward.
-    replicates_last = False
+    ends_with_replicate = False
     if stages:
         last_stage = stages[-1]
-        replicates_last = isinstance(last_stage[0], Replicate)
-    may_move_slots = measures_slots or copies_keys or replicates_last or MoveSlots in step_types
+        ends_with_replicate = isinstance(last_stage[0], Replicate)
+    may_move_slots = measures_slots or copies_keys or ends_with_replicate or MoveSlots in step_types
     common: list[Command] = []
     if any(view.me.is_replica for view in views.values()):
         common.append(("INFO",))
