@@ -36,34 +36,39 @@ _MAX_KEY_CHARS = 60
 _STATE_DIRECTORY_HINT = "set CLUSTERBOOT_STATE to a writable directory; or, "
 
 Warn = Callable[[Problem], None]
+OutdatedKeys = dict[tuple[int, int], list[str]]
+"""Keys by database and slot."""
 
 
 async def outdated_keys(
-    fleet: Asker, source: str, target: str, slots: Slots, copies: Container[tuple[int, str]] = ()
-) -> dict[int, list[str]]:
-    """Return, by slot, the keys in the open `slots` that `source` still has even though they have moved.
+    fleet: Asker, source: View, target: View, slots: Slots, copies: Container[tuple[int, str]] = ()
+) -> OutdatedKeys:
+    """Return the keys in the open `slots` that `source` still has even though they have moved.
 
     `source` is a promoted replica. Its primary died before the move had been replicated. The values on
     `target` are known to be newer only if `source` has had no write since its promotion. Otherwise, no keys
-    are returned. Only database 0 is searched.
+    are returned.
 
     The (database, key) pairs in `copies` are left out, because their MIGRATE got no reply. The target may
     have received these keys late, while the source was still serving them.
     """
-    database = 0
-    outdated: defaultdict[int, list[str]] = defaultdict(list)
-    if not await _is_unwritten_since_promotion(fleet, source):
+    outdated: defaultdict[tuple[int, int], list[str]] = defaultdict(list)
+    if not await _is_unwritten_since_promotion(fleet, source.name):
         return outdated
-    counts = await node_keys.ask_in_db(fleet, source, database, *node_keys.count_commands(slots))
-    key_count_by_slot = {
-        slot: count for slot, count in zip(slots, counts, strict=True) if isinstance(count, int)
-    }
-    async for keys in node_keys.iter_keys(fleet, source, database, slots, key_count_by_slot):
-        exists_at_target = await node_keys.ask_per_key(fleet, target, database, "EXISTS", keys)
-        for key, moved in zip(keys, exists_at_target, strict=True):
-            # `moved` is the reply to EXISTS: a key that the target has too counts as moved.
-            if moved == 1 and (database, key) not in copies:
-                outdated[slot_of(key)].append(key)
+    source_keyspace = await node_keys.read_keyspace(fleet, source)
+    target_keyspace = await node_keys.read_keyspace(fleet, target)
+    used_on_both = source_keyspace.keys() & target_keyspace.keys()
+    for database in sorted({0, *used_on_both}):
+        counts = await node_keys.ask_in_db(fleet, source.name, database, *node_keys.count_commands(slots))
+        key_count_by_slot = {
+            slot: count for slot, count in zip(slots, counts, strict=True) if isinstance(count, int)
+        }
+        async for keys in node_keys.iter_keys(fleet, source.name, database, slots, key_count_by_slot):
+            exists_at_target = await node_keys.ask_per_key(fleet, target.name, database, "EXISTS", keys)
+            for key, moved in zip(keys, exists_at_target, strict=True):
+                # `moved` is the reply to EXISTS: a key that the target has too counts as moved.
+                if moved == 1 and (database, key) not in copies:
+                    outdated[database, slot_of(key)].append(key)
     return outdated
 
 
@@ -95,12 +100,12 @@ class ConflictingValues:
 
         `outdated_keys` decides which values are outdated.
         """
-        keys_by_slot = await outdated_keys(self._fleet, source.name, target.name, slots)
-        for keys in keys_by_slot.values():
+        outdated = await outdated_keys(self._fleet, source, target, slots)
+        for (database, _slot), keys in outdated.items():
             for key in keys:
-                is_same = await has_same_value(self._fleet, source, target, database=0, key=key)
+                is_same = await has_same_value(self._fleet, source, target, database, key)
                 if not is_same:
-                    await self.save_and_remove(source, owner=target, database=0, key=key)
+                    await self.save_and_remove(source, owner=target, database=database, key=key)
 
     async def save_and_remove(self, view: View, owner: View, database: int, key: str) -> None:
         """Save the value that the node `view` has for `key` to a file, and delete the key from that node.

@@ -103,7 +103,8 @@ async def wait_for_agreement(
                 last_told = now()
                 # Gossip would also tell the members, since the target has a new epoch, but that takes longer.
                 await asyncio.gather(*map(tell, disagreeing))
-                continue
+                if now() - start < _AGREE_SECONDS:
+                    continue
             return disagreeing
 
     still_disagreeing = await poll_while(ask_and_tell, _AGREE_SECONDS, FAST_POLL_SECONDS)

@@ -10,7 +10,7 @@ After the source has failed over, the target also rejects all clients until it l
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Container, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Container, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -18,14 +18,14 @@ from functools import partial
 from clusterboot.base.causes import Cause
 from clusterboot.base.slots import Slots
 from clusterboot.core.control.replica_wait import node_changed_error, wait_for_replicas
-from clusterboot.core.keys.node_keys import setslot_commands
+from clusterboot.core.keys.node_keys import in_database, setslot_commands
 from clusterboot.core.nodes.parsing import parse_fields
 from clusterboot.core.nodes.views import View, Views, group_pairs
 from clusterboot.core.observe.look import look_at
 from clusterboot.errors import NodeFailed
 from clusterboot.events import Note, Reporter
 from clusterboot.resize.moves import slot_owners
-from clusterboot.resize.moves.conflicting_values import outdated_keys
+from clusterboot.resize.moves.conflicting_values import OutdatedKeys, outdated_keys
 from clusterboot.resize.moves.slot_owners import AnnounceOwner, send_setslot, wait_for_agreement
 from clusterboot.wire.ask import FAST_POLL_SECONDS, INFO_REPLICATION, Asker
 from clusterboot.wire.replies import Command, Rejected
@@ -38,8 +38,8 @@ _MYID: Command = ("CLUSTER", "MYID")
 # When a move stops early, all members are asked for their slots. They get this many seconds to answer.
 _LOOK_SECONDS = 2.0
 
-FindOutdated = Callable[[str], Awaitable[Mapping[int, Sequence[str]]]]
-"""Given a new primary's name, finds its outdated keys: those that have already moved to the target."""
+FindOutdated = Callable[[View], Awaitable[OutdatedKeys]]
+"""Given a new primary, finds its outdated keys: those that have already moved to the target."""
 
 
 class Successors:
@@ -68,8 +68,9 @@ class Successors:
         return self.views[name]
 
     def original(self, name: str) -> str:
-        """Return the original primary that `name` has replaced, or `name` if it is an original primary."""
-        return next(primary for primary in self._original_primaries if self.current(primary).name == name)
+        """Return the original primary that `name` has replaced, or else `name`."""
+        replaced = (primary for primary in self._original_primaries if self.current(primary).name == name)
+        return next(replaced, name)  # there is none if the move has not yet noticed the node's promotion
 
     async def read_own_slots(self) -> Views:
         """Return fresh views of the members that answer quickly, with only their own CLUSTER NODES lines."""
@@ -104,9 +105,7 @@ class Successors:
         source_died = source in dead
         target_died = target in dead
         if source_died:
-            find_outdated = partial(
-                outdated_keys, self._fleet, target=target.name, slots=slots, copies=copies
-            )
+            find_outdated = partial(outdated_keys, self._fleet, target=target, slots=slots, copies=copies)
             commands = setslot_commands(slots, "MIGRATING", target.id) if reopen else []
             source = await self._wait_for_successor(source, *commands, find_outdated=find_outdated)
             if not target_died:
@@ -268,14 +267,15 @@ class Successors:
                     await self._fleet.ask(name, *setslots)
                     is_paused = pause_replies == ["OK"]
                     if find_outdated is not None and is_paused:
-                        await self._delete_outdated(name, find_outdated)
+                        await self._delete_outdated(view, find_outdated)
                     await self._fleet.ask(name, _CLIENT_UNPAUSE)
                     return name
             await asyncio.sleep(FAST_POLL_SECONDS)
 
-    async def _delete_outdated(self, name: str, find_outdated: FindOutdated) -> None:
+    async def _delete_outdated(self, view: View, find_outdated: FindOutdated) -> None:
         with suppress(NodeFailed):  # the target may have died too
-            keys_by_slot = await find_outdated(name)
-            for keys in keys_by_slot.values():
+            outdated = await find_outdated(view)
+            for (database, _slot), keys in outdated.items():
                 # The pause also blocks our own writes, so lift it for the DEL.
-                await self._fleet.ask(name, _CLIENT_UNPAUSE, ("DEL", *keys), _CLIENT_PAUSE)
+                commands = in_database(database, _CLIENT_UNPAUSE, ("DEL", *keys), _CLIENT_PAUSE)
+                await self._fleet.ask(view.name, *commands)

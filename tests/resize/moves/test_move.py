@@ -31,6 +31,7 @@ from clusterboot.resize.moves.conflicting_values import outdated_keys
 from clusterboot.resize.moves.job import JobPace
 from clusterboot.resize.moves.move import Mover
 from clusterboot.resize.moves.schedule import Schedule
+from clusterboot.resize.moves.slot_owners import wait_for_agreement
 from clusterboot.resize.moves.successors import Successors
 from clusterboot.wire.replies import Rejected
 from tests.clients.load import tag
@@ -110,6 +111,25 @@ async def test_a_failover_that_another_move_notices_is_not_forgotten() -> None:
     failed = NodeFailed(Problem("cluster-down", "the cluster is down."))
     await mover._has_recovered(views["n0"], views["n1"], failed)
     assert mover.failed_over
+
+
+def test_a_replica_whose_promotion_went_unnoticed_is_scheduled_under_its_own_name() -> None:
+    model, _ = filled(range(10), ())
+    successors = Successors(model, model.views(), lambda event: None)
+    assert successors.original("n0-replica") == "n0-replica"
+
+
+async def test_a_slow_member_that_never_agrees_does_not_hold_up_the_move_forever() -> None:
+    model, _ = filled(range(10), ())
+    told = []
+
+    async def tell_slowly(name: str) -> None:
+        told.append(name)
+        assert len(told) < 100, "the time limit was never checked"
+        await asyncio.sleep(2)
+
+    with pytest.raises(NodeFailed, match="n0 still does not list n1 as the owner"):
+        await wait_for_agreement(model, ["n0"], model.views()["n1"], Slots(((5, 5),)), tell_slowly)
 
 
 def test_all_keys_move_with_their_slots() -> None:
@@ -226,8 +246,9 @@ def test_values_of_a_promoted_replica_are_outdated_until_its_first_write(written
     model.nodes["n0"].keys[5] = {old: "older", late: "value"}
     model.nodes["n1"].keys[5] = {old: "newer", late: "a copy that came late", new: "value"}
     model.nodes["n0"].promoted_at, model.nodes["n0"].offset = 1, written
-    outdated = asyncio.run(outdated_keys(model, "n0", "n1", Slots(((4, 6),)), {(0, late)}))
-    assert outdated == ({} if written in (1, 45) else {5: [old]})
+    views = model.views()
+    outdated = asyncio.run(outdated_keys(model, views["n0"], views["n1"], Slots(((4, 6),)), {(0, late)}))
+    assert outdated == ({} if written in (1, 45) else {(0, 5): [old]})
 
 
 def test_a_warning_names_keys_that_clients_deleted_after_a_migrate_without_an_answer(
