@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-from clusterboot.base.passwords import mask_password
+from clusterboot.base.passwords import PASSWORD_AFTER_KEYWORD, mask_password
 from clusterboot.base.wording import os_error_text
 from clusterboot.errors import Exit, Problem, UsageError
 from clusterboot.local.installation import install_command
@@ -130,8 +130,8 @@ def _server_on_path() -> str | None:
 
 
 def _not_found_error(command: str) -> UsageError:
-    # Unless the command is clearly a path, it may be a command line that contains a password.
-    is_clearly_path = command.startswith(("/", ".", "~"))
+    # The command may be a whole command line with a password. But an @ in a path does not mark a login.
+    is_clearly_path = command.startswith(("/", ".", "~")) and not PASSWORD_AFTER_KEYWORD.search(command)
     shown = command if is_clearly_path else mask_password(command)
     if os.sep not in command:
         return _binary_error(f"{shown} was not found on PATH.", "install it, or give the path to the server")
@@ -139,7 +139,7 @@ def _not_found_error(command: str) -> UsageError:
         mode = _expand_user(command).stat().st_mode
         is_directory = stat.S_ISDIR(mode)
     except PermissionError:
-        return _binary_error(f"the server {command} is in a directory that you cannot read.")
+        return _binary_error(f"the server {shown} is in a directory that you cannot read.")
     except (OSError, ValueError):
         hint = "give the server's path, or its name on PATH"
         return _binary_error(f"the server {shown} does not exist.", hint)

@@ -39,6 +39,8 @@ def test_a_path_becomes_absolute(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     [
         ("server", "server was not found on PATH."),
         ("./nothing", "the server ./nothing does not exist."),
+        ("./redis@7/server", "the server ./redis@7/server does not exist."),
+        ("./server --requirepass s3cret", "the server ./server --requirepass ***** does not exist."),
         ("./folder", "the server ./folder is a directory."),
         ("./plain", "the server ./plain is not executable."),
         ("./broken", "/broken cannot be run: exec format error."),
