@@ -34,12 +34,13 @@ _caught_signals: list[int] = []
 
 
 def without_option(arguments: Sequence[str], name: str) -> list[str]:
-    """Return the command-line arguments without the first use of the option `name` and its value."""
+    """Return the command-line arguments without any use of the option `name` and its value."""
     for index, word in enumerate(arguments):
         option, _, _value = word.partition("=")
         if option == name:
             length = 1 if "=" in word else 2  # --name=value is one word, and --name value is two
-            return [*arguments[:index], *arguments[index + length :]]
+            later = arguments[index + length :]
+            return [*arguments[:index], *without_option(later, name)]
     return list(arguments)
 
 

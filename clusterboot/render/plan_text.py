@@ -264,9 +264,11 @@ def _add_move_rows(page: Page, steps: Sequence[MoveSlots], moves: Sequence[Plann
         return
     for index, step in enumerate(steps):
         page.line(f"    {sanitize(step.node)}", (" → ", DIM), sanitize(step.peer), hang=6)
-        contents = f"{len(step.slots):,} slots"
+        contents = "1 slot" if len(step.slots) == 1 else f"{len(step.slots):,} slots"
         if moves:
-            contents += f" with {moves[index].keys:,} keys: {moves[index].method}"
+            move = moves[index]
+            keys = "1 key" if move.keys == 1 else f"{move.keys:,} keys"
+            contents += f" with {keys}: {move.method}"
         page.line((f"      {contents}", DIM), hang=6)
 
 

@@ -20,7 +20,7 @@ from typer.main import get_command
 from clusterboot.cli.app import app
 from clusterboot.cli.commands import up as up_command
 from clusterboot.cli.connect import ConnectOptions, load_access
-from clusterboot.cli.process import interrupted_error
+from clusterboot.cli.process import interrupted_error, without_option
 from clusterboot.cli.shell import Shell
 from clusterboot.core.results import UpResult
 from clusterboot.core.up import up as up_operation
@@ -564,3 +564,8 @@ def test_run_ignores_the_variable_for_json() -> None:
     """The stdout of `run` belongs to the user's command."""
     outcome = clusterboot("run", "--", "no-such-command", env={"CLUSTERBOOT_OUTPUT": "json"})
     assert (outcome.exit, outcome.out) == (127, ""), outcome
+
+
+def test_a_resume_command_loses_every_use_of_an_option() -> None:
+    arguments = ["restore", "--timeout", "5", "backup", "--timeout=9", "--yes"]
+    assert without_option(arguments, "--timeout") == ["restore", "backup", "--yes"]

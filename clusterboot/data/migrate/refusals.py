@@ -117,16 +117,13 @@ def _other_databases(node: SourceNode) -> Problem | None:
     return None
 
 
-def database_refusal(name: str, used: Collection[int], user: str = "keys") -> Problem | None:
-    """Return a refusal if any of the `used` databases is not database 0.
-
-    `user` is not an ACL user, but the message's phrase for what occupies the databases.
-    """
+def database_refusal(name: str, used: Collection[int]) -> Problem | None:
+    """Return a refusal if any of the `used` databases is not database 0."""
     others = sorted(set(used) - {0})
     if not others:
         return None
     lowest_used = min(used)  # this may be database 0
-    return _other_databases_problem(name, others, occupant=user, database_to_copy=lowest_used)
+    return _other_databases_problem(name, others, occupant="keys", database_to_copy=lowest_used)
 
 
 def _other_databases_problem(
