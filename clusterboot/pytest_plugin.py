@@ -204,9 +204,10 @@ def _path_option(config: pytest.Config, name: str) -> str | None:
     current_dir = config.invocation_params.dir
     root = config.rootpath
     ini_dir = _ini_directory(config)
-    argument = config.getoption(f"redis_cluster_{name}")
-    # Search the ini file's `addopts` too, because pytest reports its options as command-line options.
-    is_from_ini = argument is None or any(argument in word for word in config.getini("addopts"))
+    value = config.getoption(f"redis_cluster_{name}")
+    # pytest reports the ini file's `addopts` as if they were on the command line. So look for the value there
+    # too, as a part of a word such as --option=value.
+    is_from_ini = value is None or any(value in word for word in config.getini("addopts"))
     directories = (ini_dir, root, current_dir) if is_from_ini else (current_dir, root, ini_dir)
     # Avoid Path.expanduser, which may raise.
     paths = [directory / os.path.expanduser(text) for directory in directories]  # noqa: PTH111

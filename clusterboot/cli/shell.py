@@ -56,7 +56,7 @@ class Shell:
     color: bool = True
     json_line: bool = False  # print each JSON document on a single line
     defaults: frozenset[str] = frozenset()
-    # Called for every command sent to a node. It prints --verbose output and calls `log_file`.
+    # Called for every command sent to a node. It prints --verbose output and writes to `log_file`.
     on_exchange: OnExchange | None = None
     log_file: LogFile | None = None  # the open log, once `run_command` has opened `log`
     # A command sets this at its first change, so that the JSON reports the change even if the command fails.

@@ -258,14 +258,14 @@ def _discover(shell: Shell, source: str, options: ConnectOptions, login: Login) 
             seed_access = read_node_access(seed_topology, login.username, options)
             look_from_seed = partial(look, seed_access)
             answers = process.run_async(seed_access.with_fleet(look_from_seed, on_exchange=shell.on_exchange))
-    except NodeFailed as error:  # only the look contacts the node, so `seed_access` is set
+    except NodeFailed as error:  # `read_node_access` contacts no node, so `seed_access` is already set
         problem = error.problems[0]
         # If `migrate` has fenced a standalone server, the problem names the fence instead.
         is_standalone = problem.cause is Cause.CLUSTER_DISABLED or problem.kind is Kind.FENCED
         if not is_standalone:
             raise
         # Pass on the login options only with --password-env, because a topology file cannot have a username
-        # without a password.
+        # whose password comes from --ask-pass.
         login_flags = login.flags() if login.password_env else ""
         examine_seed = partial(examine_server, seed_topology, login=login_flags, ask_pass=options.ask_pass)
         return process.run_async(seed_access.with_fleet(examine_seed, on_exchange=shell.on_exchange))

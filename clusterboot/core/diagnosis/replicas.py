@@ -93,7 +93,8 @@ class _Replica:
         self.nodes = nodes
         self.name = view.name
         self.known_primary = primary  # its primary's name, or None if unknown
-        self.primary = primary or "its primary"  # the same, for messages
+        # The same, for messages and lookups. Nothing is stored under "its primary", so that finds nothing.
+        self.primary = primary or "its primary"
         self.primary_view = views.get(primary) if primary else None
         # The replica's INFO, updated with the newer INFO replication from the extra queries.
         self.info = {**view.info, **evidence.replication.get(view.name, {})}
@@ -279,8 +280,8 @@ def _syncs_have_failed(replica: _Replica) -> Iterator[Problem]:
     is_waiting = info.get("master_sync_in_progress") != "1"
     extra_in_run = failed_syncs.extra_syncs(buffer, replica.views, since=evidence.first_syncs.get(primary))
     extra_in_total = failed_syncs.extra_syncs(buffer, replica.views)
-    # One extra sync is not unusual. It counts as a failure only if the replica also shows signs of freezing.
     repeated_in_run = extra_in_run > 1
+    # One extra sync is not unusual. It counts as a failure only if the replica also shows signs of freezing.
     is_retrying = is_waiting and extra_in_total > 0
     was_seen_frozen = replica.name in evidence.frozen
     retries_after_freeze = is_retrying and (was_seen_frozen or failed_syncs.has_frozen(info, delay))

@@ -2,8 +2,8 @@
 
 A new cluster opens all its links within seconds, and two cores manage about 6,000 links per second. A node
 drops and reopens any link that has no pong after half its timeout. If the timeout is too low for the number
-of nodes, the nodes spend all their time reconnecting. So the high timeout is set even if a node's original
-timeout is lower. All timeouts are in milliseconds.
+of nodes, the nodes spend all their time reconnecting. So here a run may raise a node's timeout above its
+original value. All timeouts are in milliseconds.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _MIN_TIMEOUT_MS = 14_000
 _MAX_TIMEOUT_MS = 60_000
 # The shortest lifetime of a handshake, in seconds.
 _MIN_HANDSHAKE_SECONDS = 1.0
-# Lowering a node's timers takes this many times as long as opening a link (measured).
+# How many links a node can open in the time that the run needs to lower its timers (measured).
 _LINKS_PER_LOWERING = 8
 
 

@@ -126,7 +126,8 @@ def with_status_first_hint(problem: Problem, views: Views, *, writes_keys: bool 
     advised = problem.server_steps or problem.urgency is Urgency.SERVER_STEP
     replicated = any(view.me.is_replica and (view.key_count or writes_keys) for view in views.values())
     # Replace the hint only for a stopped member that has no steps yet, and only if replicas may have keys.
-    if not (stopped and replicated) or advised:
+    needs_caution = stopped and not advised and replicated
+    if not needs_caution:
         return problem
     hint = "do not start it yet: if its data is older, it would overwrite newer keys. For the next step, run:"
     return problem.with_hint(hint, commands=(STATUS,))
@@ -323,8 +324,10 @@ def _former_primary_remedy(
         _copy_disk_step(nodes, copy_reason),
         _steps_if_running(nodes, views),
         f"if the cluster lacks no keys, {start}, and stop here. A former primary becomes a replica",
-        f"{held_syncs.delete_nodes_conf_step(names)}, so that {inflect('its', names)} keys are merged. "
-        f"{held_syncs.OLD_KEYS_CAUTION}",
+        (
+            f"{held_syncs.delete_nodes_conf_step(names)}, so that {inflect('its', names)} keys are merged. "
+            f"{held_syncs.OLD_KEYS_CAUTION}"
+        ),
         start,
         READ_LOG_STEP,
         f"only if {' or '.join(names)} has lost its data, start an empty server in its place. If the machine "

@@ -325,9 +325,10 @@ def _duplicate_ids(views: Views) -> Iterator[Problem]:
 
 
 def _one_name_per_process(names: Sequence[str], views: Views) -> list[str]:
-    """Return the first name of each process, ordered by where each process's last name appears in `names`.
+    """Return one name for each server process: the earliest that `names` has for it.
 
-    A node whose run_id is unknown counts as its own process.
+    The processes are in the order of their last mention. A node whose run_id is unknown counts as its own
+    process.
     """
     name_by_process: dict[str, str] = {}
     for name in reversed(names):  # backward, so that an earlier name replaces a later one

@@ -79,7 +79,8 @@ async def _try_loading(session: Session, view: View, name: str, library: Library
     script = f"#!lua name=clusterboot_probe\n(function(...) {code}\nend)() {_UNDEFINED_FUNCTION}()"
     [reply] = await session.fleet.ask(view.name, ("FUNCTION", "LOAD", script))
     if isinstance(reply, Rejected) and _UNDEFINED_FUNCTION not in reply:  # not the intended failure
-        raise_errors(view.name, reply, ignore="^ERR ")  # only an ERR is the library's fault
+        # An ERR is the library's fault, and is refused below. Any other error is the node's, so raise it.
+        raise_errors(view.name, reply, ignore="^ERR ")
         message = f"{view.name} cannot load the library {name}: {reply[:MAX_SHOWN_LENGTH]}"
         hint = "load an adapted library of that name on all primaries, and use '--existing keep'"
         raise Refused(refusal("functions-differ", message, view.name, hint=hint))

@@ -45,11 +45,12 @@ def modules_needed(kind: str, source: View, target: View) -> str:
     if is_built_in_type:
         return ""
     module = _MODULE_BY_TYPE.get(kind, "")
-    if module in source.modules:
-        # Hide the source's other modules, so that only this module is compared.
-        only_this_module = {"module": f"name={module},ver={source.modules[module]}"}
-        source = replace(source, info=only_this_module)
-    return missing_modules(target, [source])
+    if module not in source.modules:  # the type's module is unknown, so it may be any of the source's
+        return missing_modules(target, [source])
+    # Hide the source's other modules, so that only this module is compared.
+    info = {"module": f"name={module},ver={source.modules[module]}"}
+    with_only_this_module = replace(source, info=info)
+    return missing_modules(target, [with_only_this_module])
 
 
 def missing_module_refusal(origin: Origin, key: bytes, kind: str, targets: Iterable[View]) -> Problem | None:

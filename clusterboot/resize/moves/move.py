@@ -307,9 +307,9 @@ class Mover:
                 self.failed_over = True
                 if new_target.name != target.name:
                     target_failure = failed
-                must_wait = await mover.must_wait(source, old_target=target, target=new_target)
-                if must_wait:
-                    raise
+                too_early_to_retry = await mover.must_wait(source, old_target=target, target=new_target)
+                if too_early_to_retry:
+                    raise  # the window's failure ends this run, and a later run continues the move
                 source = new_source
                 target = new_target
                 remaining -= target.me.slots
