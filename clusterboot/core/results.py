@@ -212,7 +212,7 @@ class StatusResult(NamedTuple):
     @property
     def exit(self) -> Exit:
         """The exit status: 0 when Ready, 5 if a node is unusable, otherwise 4."""
-        if self.verdict.ready:  # unlike `self.ready`, this includes a full mesh if that was the goal
+        if self.verdict.ready:  # unlike our own `ready`, this includes a full mesh if that was the goal
             return Exit.DONE
         has_unusable_node = any(reason.exit is Exit.NODE for reason in self.verdict.reasons)
         return Exit.NODE if has_unusable_node else Exit.NOT_READY

@@ -146,7 +146,7 @@ def up(result: results.UpResult, errors: Sequence[Problem] = (), status: Exit | 
         "mesh": result.verdict.mesh,
         "nodes": nodes(result.nodes, result.topology),
         "steps": [{**step(done.step), "again": done.resent, "extra": done.extra} for done in result.steps],
-        # This key counts the resent steps. It is unrelated to `result.repaired`.
+        # This key counts the resent steps. It is unrelated to the result's `repaired`.
         "repaired": len([done for done in result.steps if done.resent]),
         "extra_meets": len([done for done in result.steps if done.extra]),
         "boost": _fields(boost, "used", "settings", "nodes", "restored", "reason") if boost else None,

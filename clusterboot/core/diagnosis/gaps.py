@@ -174,7 +174,7 @@ def _blocked_both_ways(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) ->
         reverse = gap_by_pair.get((gap.peer, gap.node))
         if reverse is not None and not gap_problems.is_handshake_stuck([gap, reverse], evidence):
             del gap_by_pair[gap.node, gap.peer]  # so that `reverse` does not report the same pair again
-            # The gaps are sorted by peer, so `reverse.node` comes first in the topology.
+            # The gaps are sorted by peer, so the node of `reverse` comes first in the topology.
             yield gap_problems.both_ways_problem(first=reverse, second=gap, evidence=evidence), [gap, reverse]
 
 

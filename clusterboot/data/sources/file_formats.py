@@ -42,7 +42,7 @@ _AOF_PART = re.compile(
 )
 _DEFAULT_AOF = "appendonly.aof"
 _DEFAULT_AOF_DIRECTORY = "appendonlydir"
-# The `ctime` field of an RDB header says when the save began. Unlike the file's modification time, this field
+# The ctime field of an RDB header says when the save began. Unlike the file's modification time, this field
 # does not change when the file is copied.
 _SAVED_AT = re.compile(rb"\xfa\x05ctime\xc2(.{4})", re.DOTALL)
 

@@ -178,7 +178,7 @@ def test_status_waits_for_nodes_and_a_moment_for_an_up_that_may_begin_then() -> 
 
 async def test_waiting_for_a_node_stops_while_keys_are_being_lost(monkeypatch: pytest.MonkeyPatch) -> None:
     emptied = refusal("primary-emptied", "a has no data.", "a", lasting=Lasting.RISKS_KEYS)
-    monkeypatch.setattr(rescue, "urgent_problems", lambda views, names: (emptied,))
+    monkeypatch.setattr(rescue, "urgent_problems", lambda views, ids: (emptied,))
     fleet = Late({"b": [(20, REFUSED)]})
     look = await look_at(fleet, NAMES, wait=60, until=FOREVER)
     assert [*look.away] == ["b"]
