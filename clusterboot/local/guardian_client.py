@@ -128,10 +128,12 @@ class GuardianClient:
     def _handle(self, verb: str, first: int, second: int) -> None:
         """Handle one line. The docstring of `guardian` says what the two numbers mean for each verb."""
         if verb == "started":
-            port, pid = first, second
+            port = first
+            pid = second
             self.pids[port] = pid
         elif verb == "ended":
-            port, status = first, second
+            port = first
+            status = second
             self.pids.pop(port, None)
             self.server_exits[port] = status
         elif verb == "began":

@@ -300,7 +300,8 @@ class ExtraMeets:
             if not watch.is_small:
                 # Skip the MEET if the receiver only seems not to know the sender. In a large cluster, the
                 # receiver's view may be stale, but its count of known nodes is current.
-                sender, receiver = meet.node, meet.peer
+                sender = meet.node
+                receiver = meet.peer
                 receiver_knows_all = views[receiver].known_nodes >= len(self._nodes)
                 if receiver_knows_all and sender in verdict.nodes[receiver].unseen:
                     continue
