@@ -17,6 +17,7 @@ from clusterboot.core.observe.clone_search import find_clones
 from clusterboot.core.observe.look import restarted_since
 from clusterboot.core.plan.steps import Meet, MoveSlots, Plan, Replicate
 from clusterboot.core.safety.ownerless_slots import ownerless_slots_problem
+from clusterboot.core.up.busy_nodes import BusyNodes
 from clusterboot.core.up.follow import follow_plan
 from clusterboot.core.up.new_primaries import NewPrimaries
 from clusterboot.core.up.replica_listing import ReplicaListing
@@ -48,6 +49,7 @@ async def form(run: Run, goal: Goal) -> Goal:
     has_replanned = False
     stuck = False  # whether the previous plan stalled
     standstill = Standstill(run, handshake_lifetime)
+    busy_nodes = BusyNodes(boost)
     while True:
         goal = await _check_owners(run, goal)
         planned_views = goal.views
@@ -92,7 +94,7 @@ async def form(run: Run, goal: Goal) -> Goal:
         # just started, and a node rejects writes for its first two seconds.
         assert run.verdict is not None, "accept_goal has judged"
         if stuck and not run.verdict.mesh:
-            relaxed_timeout = await boost.relax_timeouts()
+            relaxed_timeout = await busy_nodes.relax_timeouts(goal.views)
             if relaxed_timeout is not None:
                 handshake_lifetime = handshake_seconds(relaxed_timeout)
 
