@@ -16,6 +16,10 @@ from typing import Any
 from tests.harness import forks
 from tests.harness.forks import ROOT, Forked
 
+# A run that takes longer counts as hanging. A healthy one can take a minute on an idle machine: `roll` waits
+# 15 s for each shard's clients. Also, clusterboot's own limit of a minute has to expire first, and say why.
+HANG_SECONDS = 180.0
+
 
 @dataclass(frozen=True)
 class Outcome:
@@ -107,7 +111,7 @@ def launch(
 
 def clusterboot(
     *args: str | Path,
-    timeout: float = 60.0,
+    timeout: float = HANG_SECONDS,
     env: Mapping[str, str | None] | None = None,
     cwd: Path | None = None,
     stdin: str | None = None,

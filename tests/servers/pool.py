@@ -22,7 +22,7 @@ from pathlib import Path
 from typing import IO, Any
 
 from clusterboot.core.nodes.parsing import parse_fields
-from tests.harness.cli import Outcome, clusterboot, launch, run
+from tests.harness.cli import HANG_SECONDS, Outcome, clusterboot, launch, run
 from tests.harness.forks import Forked
 from tests.harness.marked import wait_until
 from tests.harness.ready import why_not_ready
@@ -347,7 +347,7 @@ def read_until(
     return output
 
 
-def finish(process: subprocess.Popen[str] | Forked, seconds: float = 60.0) -> Outcome:
+def finish(process: subprocess.Popen[str] | Forked, seconds: float = HANG_SECONDS) -> Outcome:
     """Wait for a launched command to exit."""
     out, err = process.communicate(timeout=seconds)
     assert process.returncode is not None
