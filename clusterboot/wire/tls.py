@@ -51,8 +51,15 @@ def tls_context(tls: Tls) -> ssl.SSLContext:
         def load_cert_and_key() -> None:
             context.load_cert_chain(certfile=cert, keyfile=key, password=refuse_to_ask)
 
-        # OpenSSL loads both files in one call, and any error is reported for the key file.
-        _load(load_cert_and_key, setting="key", path=key)
+        def load_cert_alone() -> None:
+            unverified_context().load_verify_locations(cafile=cert)
+
+        try:
+            _load(load_cert_and_key, setting="key", path=key)
+        except UsageError:
+            # OpenSSL loads both files in one call, so the key is to blame only if the certificate is intact.
+            _load(load_cert_alone, setting="cert", path=cert)
+            raise
     return context
 
 

@@ -179,6 +179,7 @@ def test_files_that_cannot_be_used_are_named_before_connecting(pki: Pki, tmp_pat
         ({"ca": "garbage.pem"}, "it contains no certificate in PEM format."),
         ({"ca": "broken.pem"}, "OpenSSL rejected it ("),
         ({"key": "client.key", "cert": "garbage.pem"}, "it contains no certificate in PEM format."),
+        ({"key": "client.key", "cert": "broken.pem"}, "OpenSSL rejected it ("),
         ({"cert": "client.pem", "key": "client.pem"}, "it contains no private key in PEM format."),
         ({"cert": "client.pem", "key": "node.key"}, "it does not match the certificate in tls.cert."),
         ({"cert": "client.pem", "key": "locked.key"}, ""),
