@@ -267,10 +267,11 @@ class Application:
         return [*extra, *wrong][:10]
 
     def _matches(self, place, key, value):
-        ttl, actual = place.run(key, ("PTTL", key))[0] / 1000, _read(place, key, value)
+        ttl = place.run(key, ("PTTL", key))[0] / 1000
         # The model's time is from after the reply, which a busy machine delays.
         in_time = abs(ttl - (self.expiry[key] - time.time())) < 10 if self.expiry.get(key) else ttl == -0.001
-        return in_time and actual == value
+        # Read the value only now, because a list of a million entries can take more than those seconds.
+        return in_time and _read(place, key, value) == value
 
 
 def _read(place, key, like):
