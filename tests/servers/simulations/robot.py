@@ -161,6 +161,9 @@ class Person:
             text=True,
             timeout=_LIMIT,
             check=False,
+            # Linux shares the CPU between sessions. In that of the tests, ten robots would get one share, and
+            # on a busy machine they would miss the time before a full sync (`SLOW_COPY`).
+            start_new_session=True,
         )
 
     def look(self) -> Advice | None:

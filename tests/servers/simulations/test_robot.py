@@ -40,7 +40,8 @@ def test_the_advice_saves_every_key(require: Callable[[str], str]) -> None:
     games = [(name, require(kind), bool(number % 2)) for number, (name, kind) in enumerate(SHORT.items())]
     with ThreadPoolExecutor(len(games)) as pool:
         results = list(pool.map(lambda game: play(*game[:2], (0.5, 1.5), screen=game[2]), games))
-    assert [result.journal for result in results if result.outcome not in GOOD] == []
+    journals = [result.journal for result in results if result.outcome not in GOOD]
+    assert not journals, "\n\n".join(journals)
 
 
 @pytest.mark.soak
