@@ -270,7 +270,7 @@ class Application:
         ttl = place.run(key, ("PTTL", key))[0] / 1000
         # The model's time is from after the reply, which a busy machine delays.
         in_time = abs(ttl - (self.expiry[key] - time.time())) < 10 if self.expiry.get(key) else ttl == -0.001
-        # Read the value only now, because a list of a million entries can take more than those seconds.
+        # Read the value last, because reading a list of a million entries can take over 10 s.
         return in_time and _read(place, key, value) == value
 
 

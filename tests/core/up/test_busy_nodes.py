@@ -15,7 +15,7 @@ pytestmark = pytest.mark.slow
 
 
 class Flagging(Fleet):
-    """The peers of a flag it as failed while `is_flagged(seconds since the start, their timeout)`."""
+    """Node "a" is listed as failed while `is_flagged(seconds since the start, node timeout)` is true."""
 
     def __init__(self, is_flagged: Callable[[float, float], bool]) -> None:
         super().__init__()

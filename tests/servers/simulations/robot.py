@@ -161,8 +161,8 @@ class Person:
             text=True,
             timeout=_LIMIT,
             check=False,
-            # Linux shares the CPU between sessions. In that of the tests, ten robots would get one share, and
-            # on a busy machine they would miss the time before a full sync (`SLOW_COPY`).
+            # Start a new session, because Linux gives each session an equal share of the CPU. On a busy
+            # machine, ten robots in one session are too slow to act before a full sync (`SLOW_COPY`).
             start_new_session=True,
         )
 
