@@ -1,17 +1,17 @@
-"""The user's command that restarts or stops one server: its placeholders, and how it is run."""
+"""The user's command that restarts or stops servers: its placeholders, and how it is run."""
 
 from __future__ import annotations
 
-import os
 import re
 import signal
 import subprocess
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from math import inf
-from pathlib import Path
 
 from clusterboot.errors import usage_error
+from clusterboot.resize.command_output import command_output
 from clusterboot.topology import Node
 from clusterboot.wire.ask import poll_while
 
@@ -28,6 +28,8 @@ _BRACED_WORD = re.compile(
 )
 # Max seconds to wait for a command to exit after SIGTERM.
 _TERMINATE_SECONDS = 0.2
+# Max seconds to wait for a command's last output. A server that it has started may keep that output open.
+_LAST_OUTPUT_SECONDS = 0.3
 # Runs a command and exits with its status. If a signal killed it, the status is 128 + n, as in a shell.
 _WRAPPER_SCRIPT = """
 import signal, subprocess, sys
@@ -62,28 +64,6 @@ def _in_braces(word: str) -> str:
     return "{" + word + "}"
 
 
-def check_interpreter(path: str) -> None:
-    """Raise UsageError if a script's first line does not name an interpreter that can run the script."""
-    try:
-        with Path(path).open("rb") as file:
-            start = file.read(256)
-    except OSError:  # a program need not be readable
-        return
-    if not start.startswith(b"#!"):
-        is_binary = b"\0" in start
-        if is_binary:
-            return
-        raise usage_error(
-            f"the script {path} does not name its interpreter.", "make '#!/bin/sh' its first line"
-        )
-    first_line, _, _ = start.partition(b"\n")
-    if first_line.endswith(b"\r"):
-        raise usage_error(f"the script {path} has Windows line endings.", "save it with Unix line endings")
-    interpreter_argv = first_line.removeprefix(b"#!").split()
-    if not interpreter_argv or not os.access(interpreter_argv[0], os.X_OK):
-        raise usage_error(f"the interpreter of the script {path} does not exist.", "correct its first line")
-
-
 async def run_command(
     argv: Sequence[str], seconds: float = inf, *, descriptors: Sequence[int] = ()
 ) -> int | None:
@@ -92,23 +72,42 @@ async def run_command(
     If this coroutine is canceled, the command continues in the background. For `descriptors`, see
     `_start_command`.
     """
-    process = _start_command(argv, descriptors)
-
-    async def is_running() -> bool:
-        return process.poll() is None
-
-    timed_out = await poll_while(is_running, seconds)
-    if timed_out:
+    with _ignoring_terminal_signals(), command_output() as output:
+        process = _start_command(argv, output.descriptor, descriptors)
+    if not await _exits_within(process, seconds):
         process.terminate()
-        await poll_while(is_running, _TERMINATE_SECONDS)
+        await _exits_within(process, _TERMINATE_SECONDS)
         return None
+    if output.relay is not None:
+        await _exits_within(output.relay, _LAST_OUTPUT_SECONDS)
     return process.returncode
 
 
-def _start_command(argv: Sequence[str], descriptors: Sequence[int]) -> subprocess.Popen[bytes]:
-    """Start the user's command, and make it ignore Ctrl-C.
+async def _exits_within(process: subprocess.Popen[bytes], seconds: float) -> bool:
+    async def is_running() -> bool:
+        return process.poll() is None
+
+    return not await poll_while(is_running, seconds)
+
+
+@contextmanager
+def _ignoring_terminal_signals() -> Iterator[None]:
+    """Make the processes that the block starts ignore Ctrl-C and a hangup. They inherit that setting.
 
     An interrupted command could leave the server stopped or half installed.
+    """
+    old_handlers = {}
+    for signum in (signal.SIGINT, signal.SIGQUIT, signal.SIGHUP):
+        old_handlers[signum] = signal.signal(signum, signal.SIG_IGN)
+    try:
+        yield
+    finally:
+        for signum, handler in old_handlers.items():
+            signal.signal(signum, handler)
+
+
+def _start_command(argv: Sequence[str], output: int, descriptors: Sequence[int]) -> subprocess.Popen[bytes]:
+    """Start the user's command, which writes to the descriptor `output`.
 
     The command does not get clusterboot's stdout, because stdout is for clusterboot's result. It does not get
     stdin either, because a calling script may be reading stdin in a loop.
@@ -116,21 +115,10 @@ def _start_command(argv: Sequence[str], descriptors: Sequence[int]) -> subproces
     A wrapper process keeps `descriptors` open while the command runs. The command cannot do that itself,
     because ssh and sudo close descriptors. Also, a server that the command starts must not inherit them.
     """
-    # Ignore these signals while the new process starts, so that it inherits that setting. This process gets
-    # its handlers back right afterward.
-    signums = (signal.SIGINT, signal.SIGQUIT, signal.SIGHUP)
-    old_handlers = {}
-    for signum in signums:
-        old_handlers[signum] = signal.signal(signum, signal.SIG_IGN)
-    try:
-        stderr_descriptor = 2
-        wrapper = (sys.executable, "-I", "-S", "-c", _WRAPPER_SCRIPT)
-        return subprocess.Popen(
-            [*wrapper, *argv], stdin=subprocess.DEVNULL, stdout=stderr_descriptor, pass_fds=descriptors
-        )
-    finally:
-        for signum, handler in old_handlers.items():
-            signal.signal(signum, handler)
+    wrapper = (sys.executable, "-I", "-S", "-c", _WRAPPER_SCRIPT)
+    return subprocess.Popen(
+        [*wrapper, *argv], stdin=subprocess.DEVNULL, stdout=output, stderr=output, pass_fds=descriptors
+    )
 
 
 def fill_placeholders(command: Sequence[str], node: Node) -> list[str]:

@@ -144,10 +144,9 @@ def _check_cutover(
     source: Path, target: Path | None, max_pause: float, user_command: Sequence[str], *, must_ask: bool
 ) -> None:
     """Raise UsageError if the cutover could not work with these arguments."""
+    from clusterboot.cli.programs import check_programs
     from clusterboot.data.migrate.cutover_timing import LONGEST_PAUSE
     from clusterboot.disk.topology_file import STDIN
-    from clusterboot.local.guardian_client import find_command
-    from clusterboot.resize.user_command import check_interpreter
 
     if target is None:
         raise usage_error("the target is missing.", "add the topology file of the cluster to write to")
@@ -157,7 +156,7 @@ def _check_cutover(
     if user_command:
         # Check now that the user's command can start. It runs only after the cutover, when the source already
         # refuses writes.
-        check_interpreter(find_command(user_command[0]))
+        check_programs([user_command[0]])
     topology_from_stdin = STDIN in (str(source), str(target))
     can_ask = sys.stdin.isatty() and not topology_from_stdin
     if must_ask and not can_ask:

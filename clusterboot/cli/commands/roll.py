@@ -129,7 +129,7 @@ def roll(
 def _restart_commands(command: Sequence[str], nodes: Sequence[str], topology: Topology) -> dict[str, str]:
     """Return the restart command line for each chosen node, by name. Raises if the command cannot work."""
     from clusterboot.cli.node_arguments import chosen_nodes
-    from clusterboot.local.guardian_client import find_command
+    from clusterboot.cli.programs import check_programs
     from clusterboot.resize.user_command import check_placeholders, fill_placeholders
 
     without_retiring = topology._replace(retire=())  # so that --node cannot name a retiring node
@@ -143,9 +143,7 @@ def _restart_commands(command: Sequence[str], nodes: Sequence[str], topology: To
         check_placeholders(command)
         hint = "identify the node in the command with {name}, or with both {host} and {port}"
         raise usage_error("the command is the same for several nodes.", hint)
-    first_argv = argv_by_name[names[0]]
-    program = first_argv[0]
-    find_command(program)  # raises if the program cannot be run
+    check_programs(argv_by_name[name][0] for name in names)
     return lines
 
 

@@ -178,8 +178,8 @@ def _check_rebalance(stop_command: Sequence[str], topology: Topology) -> None:
 
 
 def _check_stop_command(command: Sequence[str], topology: Topology) -> None:
+    from clusterboot.cli.programs import check_programs
     from clusterboot.core.safety.leaving import addressed_entries, shared_command_refusals
-    from clusterboot.local.guardian_client import find_command
     from clusterboot.resize.user_command import check_placeholders, fill_placeholders
 
     check_placeholders(command, fields=("host", "port", "name"))
@@ -187,9 +187,7 @@ def _check_stop_command(command: Sequence[str], topology: Topology) -> None:
     argv_for = partial(fill_placeholders, command)
     # The program must exist even if no node is retiring. In that case, check it with the first node.
     samples = retiring or [topology.nodes[0]]
-    for node in samples:
-        program = argv_for(node)[0]
-        find_command(program)  # raises if it cannot be run
+    check_programs(argv_for(node)[0] for node in samples)
     refusals = shared_command_refusals(argv_for, retiring=retiring, staying=topology.nodes)
     raise_problems(refusals)  # returns if there are none
 

@@ -1,0 +1,71 @@
+"""Gives the user's command an output that never fails, and passes what it writes on to stderr.
+
+Ctrl-C also ends the `tee` in `clusterboot … 2>&1 | tee log`, and a terminal disappears with its SSH session.
+A command that wrote there directly would die at its next line of output, with its work half done.
+"""
+
+from __future__ import annotations
+
+import os
+import stat
+import subprocess
+import sys
+import termios
+import tty
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from typing import NamedTuple
+
+_STDERR = 2
+# Copies stdin to stderr until all writers have gone, and discards what stderr does not accept. It is a
+# separate process because the command may outlive clusterboot.
+_RELAY_SCRIPT = """
+import contextlib, os, select
+with contextlib.suppress(OSError):  # a pseudo-terminal ends with an error
+    while data := os.read(0, 65536):
+        with contextlib.suppress(OSError):
+            while data:
+                select.select([], [2], [])  # another program may have made it non-blocking
+                written = os.write(2, data)
+                data = data[written:]
+"""
+
+
+class Output(NamedTuple):
+    """The descriptor that a command writes to, and the process that reads from it, if one is needed."""
+
+    descriptor: int
+    relay: subprocess.Popen[bytes] | None
+
+
+@contextmanager
+def command_output() -> Iterator[Output]:
+    """Yield the output for a command that the block starts."""
+    if not _can_stderr_disappear():
+        yield Output(_STDERR, relay=None)
+        return
+    reader, writer = _open_channel()
+    try:
+        relay = subprocess.Popen(
+            [sys.executable, "-I", "-S", "-c", _RELAY_SCRIPT], stdin=reader, stdout=subprocess.DEVNULL
+        )
+        yield Output(writer, relay)
+    finally:
+        os.close(reader)
+        os.close(writer)
+
+
+def _can_stderr_disappear() -> bool:
+    mode = os.fstat(_STDERR).st_mode
+    return stat.S_ISFIFO(mode) or stat.S_ISSOCK(mode) or os.isatty(_STDERR)
+
+
+def _open_channel() -> tuple[int, int]:
+    """Return the reading and the writing end. On a terminal, the command also gets one, for its colors."""
+    with suppress(OSError, termios.error):  # stderr is not a terminal, or the system has no more of them
+        size = termios.tcgetwinsize(_STDERR)
+        reader, writer = os.openpty()
+        tty.setraw(writer)  # the real terminal converts the line endings
+        termios.tcsetwinsize(writer, size)
+        return reader, writer
+    return os.pipe()
