@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import re
-from typing import NamedTuple
+from typing import Literal, NamedTuple
+
+Family = Literal["IPv4", "IPv6"]
 
 BUS_OFFSET = 10000
 """By default, a server's bus port is its client port + 10000 (CLUSTER_PORT_INCR)."""
@@ -34,6 +36,11 @@ def is_ip_address(host: str) -> bool:
     except ValueError:
         return False
     return True
+
+
+def family_of(ip: str) -> Family:
+    """Return the family of a numeric address."""
+    return "IPv6" if ":" in ip else "IPv4"
 
 
 def is_loopback_address(ip: str) -> bool:

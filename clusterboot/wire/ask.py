@@ -74,6 +74,9 @@ class Asker(Protocol):
     def ip(self, name: str) -> str:
         """Return the numeric address at which the node answered."""
 
+    def use_address(self, name: str, ip: str) -> None:
+        """Close the connection to a node that has answered, and try `ip` first among its host's addresses."""
+
     def certificates(self, name: str) -> list[Certificate]:
         """Return the TLS certificates of a connected node: its own, then those of its CAs."""
 

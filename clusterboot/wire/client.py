@@ -164,6 +164,12 @@ class Fleet:
         """
         return self._links[name].ip
 
+    def use_address(self, name: str, ip: str) -> None:
+        """Close the connection to a node that has answered, and try `ip` first among its host's addresses."""
+        link = self._links[name]
+        link.drop()
+        link.ip = ip
+
     def certificates(self, name: str) -> list[Certificate]:
         """Return the TLS certificates of a connected node: its own, then those of its CAs."""
         connection = self._links[name].connection

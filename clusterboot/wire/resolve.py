@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Literal
 
-from clusterboot.base.addresses import is_ip_address, is_loopback_address
+from clusterboot.base.addresses import family_of, is_ip_address, is_loopback_address
 from clusterboot.errors import NodeFailed, Problem, node_problem
 from clusterboot.topology import Announce, Node, Topology
 
@@ -108,7 +108,8 @@ def _ip_for_other_nodes(addresses: tuple[str, ...], reached_ip: str) -> str:
     """
     if reached_ip in addresses:
         return reached_ip
-    for ip in addresses:
+    same_family = [ip for ip in addresses if family_of(ip) == family_of(reached_ip)]
+    for ip in (*same_family, *addresses):
         # A machine may resolve its own name to a loopback address, which other nodes cannot reach.
         if not is_loopback_address(ip):
             return ip

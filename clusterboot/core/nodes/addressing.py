@@ -29,6 +29,9 @@ ANNOUNCE_BUS_PORT = "cluster-announce-bus-port"
 ANNOUNCE_HOSTNAME = "cluster-announce-hostname"
 _CLIENT_IP = "cluster-announce-client-ipv4"
 ENDPOINT_TYPE = "cluster-preferred-endpoint-type"
+# Bus messages have room for this many characters of ANNOUNCE_IP (NET_IP_STR_LEN). Redis 8.10 and Valkey 9.1
+# reject a longer value. Older versions accept it, and announce only its start.
+_MAX_ANNOUNCED_LENGTH = 45
 
 _PERSIST_HINT = "and update the config files to match, then rerun the same command"
 PUBLISH_BUS_PORTS = "also publish the bus ports, each as client port + 10000"
@@ -207,9 +210,10 @@ class _Address(NamedTuple):
 
 
 def unusable_announcements(topology: Topology, views: Views) -> Iterator[Problem]:
-    """Yield a problem for nodes that announce the same address, no port, or no hostname if one is needed."""
+    """Yield a problem for nodes that announce the same address, or an incomplete one."""
     nodes = [node for node in topology.nodes if node.name in views]
     yield from _shared_address_refusals(nodes, views)
+    yield from _cut_name_refusals(views)
     portless = [node for node in nodes if _lacks_port(views[node.name])]
     if portless:
         names = [node.name for node in portless]
@@ -234,6 +238,32 @@ def unusable_announcements(topology: Topology, views: Views) -> Iterator[Problem
             f"{ANNOUNCE_HOSTNAME} on {join_words(nameless)}, {_PERSIST_HINT}",
             commands=(call_line(redirecting, f"CONFIG SET {ENDPOINT_TYPE} ip"),),
         )
+
+
+def _cut_name_refusals(views: Views) -> Iterator[Problem]:
+    names = [name for name, view in views.items() if _announces_cut_name(view)]
+    if not names:
+        return
+    cut_name = views[names[0]].config[ANNOUNCE_IP][:_MAX_ANNOUNCED_LENGTH]
+    yield refusal(
+        "announce-unusable",
+        f"{with_verb(names, 'has')} a {ANNOUNCE_IP} of more than {_MAX_ANNOUNCED_LENGTH} characters, which "
+        f"the server cuts off, as in {cut_name}.",
+        names[0],
+        hint=f"clear it ({ANNOUNCE_HOSTNAME} takes long names), {_PERSIST_HINT}",
+        commands=config_set_lines({name: {ANNOUNCE_IP: ""} for name in names}),
+    )
+
+
+def _announces_cut_name(view: View) -> bool:
+    announced = view.config.get(ANNOUNCE_IP, "")
+    if len(announced) <= _MAX_ANNOUNCED_LENGTH or view.me.ip == announced:
+        return False
+    # A name that is cut right before a dot may still resolve, through the hosts' search domains. A cluster
+    # that was formed with such names must stay usable.
+    may_resolve = announced[_MAX_ANNOUNCED_LENGTH] == "."
+    is_member = len(view.peers) > 1
+    return not (may_resolve and is_member)
 
 
 def _public_addresses(node: Node, view: View) -> Iterator[_Address]:

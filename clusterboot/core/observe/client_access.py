@@ -11,6 +11,7 @@ from clusterboot.base.addresses import Endpoint
 from clusterboot.base.x509 import Certificate
 from clusterboot.core.application import addresses
 from clusterboot.core.application.certificates import client_expiry_warnings, expiry_warnings
+from clusterboot.core.application.families import mixed_family_warnings
 from clusterboot.core.nodes.views import Views, to_int
 from clusterboot.core.observe.look import look_at
 from clusterboot.errors import Problem, warning
@@ -69,7 +70,12 @@ async def _address_warnings(fleet: Asker, topology: Topology, views: Views, chai
     reachable = await _reachable(list(addresses.addresses_to_probe(redirects)))
     dialed = {redirect.node.name: redirect.reached for redirect in redirects if redirect.is_suspect}
     direct = await _reached_directly(fleet, dialed)
-    return [*addresses.address_warnings(redirects, reachable, direct), *tls_warnings]
+    hosts = [(redirect.node.name, redirect.address.host) for redirect in redirects]
+    return [
+        *addresses.address_warnings(redirects, reachable, direct),
+        *mixed_family_warnings(hosts, views),
+        *tls_warnings,
+    ]
 
 
 async def _reached_directly(fleet: Asker, dialed: Mapping[str, Endpoint]) -> set[str]:

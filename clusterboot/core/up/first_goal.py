@@ -18,6 +18,7 @@ from clusterboot.core.observe.clone_search import find_clones
 from clusterboot.core.observe.closer_look import examine_closely, find_urgent_problems
 from clusterboot.core.observe.look import Look, look_at, waiting_note
 from clusterboot.core.observe.members import find_members
+from clusterboot.core.observe.one_family import reach_by_one_family
 from clusterboot.core.safety import preflight, rescue
 from clusterboot.core.safety.absent_nodes import with_start_advice
 from clusterboot.core.safety.preflight import away_node_ids, know_only_members
@@ -70,9 +71,10 @@ async def _examine_all(run: Run) -> Goal:
     fleet = run.fleet
     recorded = run.request.recorded_settings
     look = await _wait_for_all(run, until)
+    views = await reach_by_one_family(fleet, run.members.listed, look.views)
     # Resolve after the look, because in a container network a hostname resolves only once its node runs.
-    listed = await _resolve_hosts(run, run.members.listed, look.views)
-    members, views = await find_members(fleet, listed, look.views, gone=run.rebalance.gone, until=until)
+    listed = await _resolve_hosts(run, run.members.listed, views)
+    members, views = await find_members(fleet, listed, views, gone=run.rebalance.gone, until=until)
     run.members = members
     run.record_look(with_marks(views, recorded), away={})
     if run.views.fresh:
@@ -146,6 +148,7 @@ async def _rejoin(run: Run, views: Views) -> None:
     clones = await find_clones(run.fleet, present, views)
     if clones:
         return  # Leave clones alone. `_examine_all` reports them once the missing nodes answer.
+    views = await reach_by_one_family(run.fleet, present, views)
     try:
         resolved = await _resolve_hosts(run, present, views)
     except NodeFailed:

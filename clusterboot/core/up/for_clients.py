@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from clusterboot.core.application.families import planned_family_warnings
 from clusterboot.core.application.settings import Layout
 from clusterboot.core.goal.examine import Goal
 from clusterboot.core.nodes.masterauth import primary_by_replica
@@ -39,6 +40,8 @@ def _planned_layout(run: Run, goal: Goal) -> Layout:
 async def warn_about_access(run: Run, goal: Goal) -> None:
     """Check addresses and certificates at the end, because nodes learn their addresses when they meet."""
     warnings = await access_warnings(run.fleet, run.topology, goal.views, _time_limit(run))
+    if run.dry_run:
+        warnings += planned_family_warnings(run.topology, goal.views)
     run.warn(warnings)
 
 

@@ -11,8 +11,8 @@ import shlex
 import pytest
 
 from tests.harness.cli import Outcome
-from tests.harness.servers import free_ports
-from tests.servers.conftest import Take
+from tests.harness.servers import free, free_ports
+from tests.servers.conftest import Start, Take
 from tests.servers.pool import Nodes, problems, run
 
 
@@ -85,3 +85,56 @@ def test_the_hint_corrects_nodes_that_announce_the_same_address(nodes: Take, ali
     for line in reason["commands"]:
         run(*shlex.split(line)[1:])
     four.ready_up(file)
+
+
+def dual_stack(start: Start, count: int) -> Nodes:
+    if not free("::1", 0):
+        pytest.skip("this machine has no IPv6")
+    return start(count, kind="redis70", node_timeout=2000, extra=["--bind", "127.0.0.1", "::1"])
+
+
+def listed_ips(nodes: Nodes) -> set[str]:
+    lines = [
+        line for index in range(nodes.count) for line in nodes.ok(index, "CLUSTER", "NODES").splitlines()
+    ]
+    return {line.split()[1].partition("@")[0].rpartition(":")[0] for line in lines}
+
+
+@pytest.mark.parametrize(("members", "other"), [("127.0.0.1", "::1"), ("::1", "127.0.0.1")])
+def test_a_node_joins_by_the_address_family_of_the_members(start: Start, members: str, other: str) -> None:
+    three = dual_stack(start, 3)
+    listed = [f"cache.test:{port}" for port in three.ports]
+    for count, addresses in ((2, [members]), (3, [other, members])):
+        words = (json.dumps({"cache.test": addresses}), "up", three.file(nodes=listed[:count]), "-o", "json")
+        joined = run(*words, module="tests.harness.host_names")
+        assert "address-families-mixed" not in joined.codes("warnings")
+    assert listed_ips(three) == {members}
+
+
+def test_a_mix_of_address_families_gets_a_warning_whose_hint_works(start: Start) -> None:
+    three = dual_stack(start, 3)
+    three.up(three.file(nodes=three.addresses[:2]))
+    by_ipv6 = f"[::1]:{three.ports[2]}"
+    file = three.file(nodes=[*three.addresses[:2], by_ipv6])
+
+    def warnings(*words: str) -> list:
+        return problems(run(*words, file, "-o", "json", exit=None), "warnings", "address-families-mixed")
+
+    assert [warning["node"] for warning in warnings("up", "--dry-run")] == [by_ipv6]
+    three.ok(2, "CONFIG", "SET", "cluster-announce-ip", "::1")
+    assert len(warnings("up")) == len(warnings("status")) == 1
+    three.configure({"cluster-announce-ip": "127.0.0.1"})
+    three.until(lambda: listed_ips(three) == {"127.0.0.1"}, "the addresses have spread")
+    assert warnings("status") == []
+
+
+def test_an_announced_name_that_the_server_cuts_off_is_refused(start: Start) -> None:
+    name = "redis-0.redis-headless.orders-production.svc.cluster.test"
+    two = start(2, kind="redis70", extra=["--cluster-announce-ip", name])
+    file = two.file()
+    words = (json.dumps({name: ["127.0.0.1"]}), "up", file, "-o", "json")
+    [problem] = problems(run(*words, exit=3, module="tests.harness.host_names"))
+    assert (problem["code"], two.changes()) == ("announce-unusable", {})
+    assert problem["message"].endswith(f"cuts off, as in {name[:45]}.")
+    two.obey(file, problem)
+    two.ready_up(file)
