@@ -107,7 +107,11 @@ def _with_hint(error: Any, command: str | None, given: list[str]) -> UsageError:
     if foreign:
         return foreign
     if dashes_are_missing:
-        files = "SOURCE TARGET.yaml" if command == "migrate" else "topology.yaml"
+        # If the user has named a file, do not suggest topology.yaml, which may be another cluster.
+        names_file = any(word.endswith((".yaml", ".yml", ".json")) for word in given)
+        files = "FILE" if names_file else "topology.yaml"
+        if command == "migrate":
+            files = "SOURCE TARGET.yaml"
         hint = f"put the command after '--': clusterboot {command} {files} -- COMMAND"
         if not unknown_option:
             # Replace typer's message, which quotes the extra word. That word may be a password: in "AUTH x",

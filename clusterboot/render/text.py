@@ -21,7 +21,7 @@ from clusterboot.render.words import (
     large_count,
     sanitize,
 )
-from clusterboot.resize.roll.restart_order import describe_step
+from clusterboot.resize.roll.restart_order import describe_step, without_repeated_groups
 
 _SUCCESS = f"bold {GOOD}"
 _MAX_NAMES = 10
@@ -277,6 +277,8 @@ def roll(page: Page, result: results.RollResult, commands: Mapping[str, str]) ->
     elif result.dry_run:
         summary = forecast.summary(forecast_roll(result))
         page.line(("Dry run", HEADING), f": {count_of(restart_count, 'restart')}; {summary}")
+    elif not restart_count:
+        page.line(("● Primaries spread out again", _SUCCESS), f": all nodes are done{version}")
     else:
         restarted = count_of(restart_count, "node")
         page.line((f"● {restarted} restarted", _SUCCESS), f" in {format_seconds(result.seconds)}{version}")
@@ -289,8 +291,9 @@ def roll(page: Page, result: results.RollResult, commands: Mapping[str, str]) ->
         if result.steps:
             tables.add_forecast(page, result.topology, forecast_roll(result))
         page.start_details()
-        for position, step in enumerate(result.steps, 1):
-            page.line(f"  {position:>2}. {sanitize(describe_step(step), MAX_MESSAGE)}", hang=6)
+        for position, step in enumerate(without_repeated_groups(result.steps), 1):
+            description = describe_step(step, skipped=result.left)
+            page.line(f"  {position:>2}. {sanitize(description, MAX_MESSAGE)}", hang=6)
             if isinstance(step, Restart):
                 page.line((f"      {sanitize(commands[step.node], MAX_MESSAGE)}", DIM), hang=8)
     else:

@@ -1,6 +1,6 @@
 """Gives the user's command an output that never fails, and passes what it writes on to stderr.
 
-Ctrl-C also ends the `tee` in `clusterboot … 2>&1 | tee log`, and a terminal disappears with its SSH session.
+Ctrl-C also ends tee in `clusterboot … 2>&1 | tee log`, and a terminal disappears with its SSH session.
 A command that wrote there directly would die at its next line of output, with its work half done.
 """
 

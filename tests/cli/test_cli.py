@@ -200,6 +200,10 @@ def test_a_command_without_file_and_dashes_is_not_taken_for_a_file(file: Path, w
     assert "put it after '--'" in clusterboot(*words.split()[:2], cwd=file.parent, env=WIDE).err
 
 
+def test_the_hint_for_missing_dashes_names_no_other_cluster() -> None:
+    assert "clusterboot roll FILE -- COMMAND" in clusterboot("roll", "orders.yaml", "ssh", env=WIDE).err
+
+
 @pytest.mark.parametrize(
     ("habit", "option"),
     [

@@ -5,15 +5,15 @@ from __future__ import annotations
 import shlex
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from datetime import datetime
 from functools import partial
 from itertools import takewhile
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, NamedTuple
 
 from clusterboot import render
 from clusterboot.base.passwords import mask_password
-from clusterboot.base.wording import count_of
+from clusterboot.base.wording import count_of, join_few
 from clusterboot.cli import parameters
 from clusterboot.cli.app import command, flag, option
 from clusterboot.cli.connect import (
@@ -31,7 +31,8 @@ from clusterboot.runner.access import open_fleet
 
 if TYPE_CHECKING:
     from clusterboot.core.results import RollResult
-    from clusterboot.topology import Node, Topology
+    from clusterboot.resize.roll.restart_order import Group
+    from clusterboot.topology import Topology
 
 
 @command("clusterboot roll topology.yaml --dry-run -- docker restart redis-{port}")
@@ -50,6 +51,10 @@ def roll(
             "TIME",
         ),
     ] = None,
+    ephemeral_disks: Annotated[
+        bool,
+        flag("--ephemeral-disks", "Disks never outlive a restart: take back nodes that lose their files."),
+    ] = False,
     dry_run: Annotated[bool, flag("--dry-run", "Print the steps; change nothing.")] = False,
     timeout: Annotated[
         float | None, timeout_option("How long to wait without progress. Your command has no time limit.")
@@ -62,14 +67,17 @@ def roll(
     After '--', give the command that restarts one node, such as 'ssh {host} systemctl restart redis'. It runs
     on this machine, without a shell, with {host}, {port}, {name} and {zone} filled in.
 
-    Replicas restart first. A replica then takes over from each primary before that primary restarts. Without
-    --node, nodes that run a newer version than the rest are skipped, so you can resume an interrupted upgrade
-    by rerunning the same command.
+    Nodes that get the same command restart together, so './reboot.sh {host}' runs once for each host.
+
+    A replica takes over from each primary before that primary restarts. Without --node, nodes that run a
+    newer version than the rest are skipped, so you can resume an interrupted upgrade by rerunning the same
+    command.
     """
     file = path or default_file()
     from clusterboot.disk.added_keys import record_added_keys
     from clusterboot.disk.kept_values import KeptValues
     from clusterboot.resize.roll import roll as operation
+    from clusterboot.resize.roll.request import RollRequest
 
     if not user_command:
         example = "clusterboot roll FILE -- ssh {host} sudo systemctl restart redis"
@@ -80,15 +88,15 @@ def roll(
     access = load_access(file, ConnectOptions(timeout, ask_pass), check=commands_for)
     topology = access.topology
     deadline = access.deadline
-    command_by_name = commands_for(topology)
-    chosen_names = tuple(command_by_name) if nodes else ()  # empty without --node, which means all nodes
+    commands = commands_for(topology)
+    chosen_names = commands.chosen if nodes else ()  # empty without --node, which means all nodes
     note_default_file(shell.note, file, topology)
     # A roll has no limit on its total time: --timeout applies to each wait without progress, and the user's
     # command has no limit. So each write of progress output gets the full --timeout too.
     limit_each_write(deadline)
     # The resume command always has --since, so that it skips the nodes restarted since the first run began.
     first_run_start = time.time() if since_timestamp is None else since_timestamp
-    restarter = _Restarter(shell, user_command, since=first_run_start)
+    restarter = _Restarter(shell, user_command, commands.argv_by_name, since=first_run_start)
 
     async def work() -> tuple[RollResult, list[Problem]]:
         """Return the result, and the warnings that were already printed during the run."""
@@ -97,16 +105,19 @@ def roll(
         console = render.page.console(stderr=True, no_color=not shell.color, append_only=True)
         with render.live.reporter(console, quiet=shell.quiet, groups=True) as report:
             async with open_fleet(access, seconds=None, on_exchange=shell.on_exchange) as fleet:
-                request = operation.RollRequest(
+                request = RollRequest(
                     topology,
                     fleet,
                     report,
+                    groups=commands.groups,
+                    before_step=restarter.begin,
                     restart=restarter.restart,
                     seconds=deadline.seconds,
                     time=time.time,
                     since=since_timestamp,
                     nodes=chosen_names,
                     dry_run=dry_run,
+                    ephemeral_disks=ephemeral_disks,
                     helper=helper,
                     save_value=KeptValues().save,
                     record_added=record_added_keys,
@@ -119,6 +130,7 @@ def roll(
     except ClusterbootError as error:
         return _fail(shell, error, restarter)
     shell.warn([problem for problem in result.warnings if problem not in printed_warnings])
+    command_by_name = {name: shlex.join(argv) for name, argv in commands.argv_by_name.items()}
     shell.show(
         document=lambda: render.json.roll(result),
         text=lambda page: render.text.roll(page, result, command_by_name),
@@ -126,31 +138,33 @@ def roll(
     return Exit.DONE
 
 
-def _restart_commands(command: Sequence[str], nodes: Sequence[str], topology: Topology) -> dict[str, str]:
-    """Return the restart command line for each chosen node, by name. Raises if the command cannot work."""
+class _Commands(NamedTuple):
+    """The nodes that must restart, their groups, and each node's command."""
+
+    chosen: tuple[str, ...]
+    groups: tuple[Group, ...]
+    argv_by_name: Mapping[str, list[str]]
+
+
+def _restart_commands(command: Sequence[str], nodes: Sequence[str], topology: Topology) -> _Commands:
+    """Fill in the command for these `nodes`, or for all. Raises if the command cannot work."""
     from clusterboot.cli.node_arguments import chosen_nodes
     from clusterboot.cli.programs import check_programs
-    from clusterboot.resize.user_command import check_placeholders, fill_placeholders
+    from clusterboot.resize.roll.groups import find_groups
+    from clusterboot.resize.user_command import fill_placeholders
 
     without_retiring = topology._replace(retire=())  # so that --node cannot name a retiring node
-    names = chosen_nodes(nodes, without_retiring)
+    names = tuple(dict.fromkeys(chosen_nodes(nodes, without_retiring)))
+    groups = find_groups(command, topology, names)
     argv_by_name = {node.name: fill_placeholders(command, node) for node in topology.nodes}
-    lines = {name: shlex.join(argv_by_name[name]) for name in names}
-    has_duplicates = len(set(lines.values())) < len(lines)
-    if has_duplicates:
-        # A misspelled placeholder may be the reason for the duplicates. Look for one only in this case,
-        # because a working command may have other words in braces, as in xargs -I{PORT}.
-        check_placeholders(command)
-        hint = "identify the node in the command with {name}, or with both {host} and {port}"
-        raise usage_error("the command is the same for several nodes.", hint)
     check_programs(argv_by_name[name][0] for name in names)
-    return lines
+    return _Commands(names, groups, argv_by_name)
 
 
 def _fail(shell: Shell, error: ClusterbootError, restarter: _Restarter) -> Exit:
     """Print why a run failed, what it had done so far, and how to resume it.
 
-    If no restart has begun, or if `error` has no partial result, raise `error` for the usual report instead.
+    If no step has begun, or if `error` has no partial result, raise `error` for the usual report instead.
     """
     from clusterboot.core.results import RollResult
 
@@ -166,35 +180,40 @@ def _fail(shell: Shell, error: ClusterbootError, restarter: _Restarter) -> Exit:
 
 
 class _Restarter:
-    """Runs the user's command for one node at a time. `resume_command` resumes the run."""
+    """Runs the user's command for one group at a time. `resume_command` resumes the run."""
 
-    def __init__(self, shell: Shell, command: Sequence[str], since: float) -> None:
+    def __init__(
+        self, shell: Shell, command: Sequence[str], argv_by_name: Mapping[str, list[str]], since: float
+    ) -> None:
         self._shell = shell
-        self._command = command
-        self.begun = False  # whether the first restart has begun
+        self._argv_by_name = argv_by_name
+        self.begun = False  # whether the first step has begun
         own_words = list(takewhile(lambda word: word != "--", sys.argv[1:]))
         arguments = without_option(own_words, "--since")
         arguments += ["--since", _format_time(since), "--", *command]
         self.resume_command = shlex.join(["clusterboot", *arguments])
 
-    async def restart(self, node: Node, descriptors: Sequence[int]) -> int:
-        """Run the user's command for a node, and return its exit status.
+    def begin(self) -> None:
+        """Say how to resume the run, before its first change."""
+        if not self.begun:
+            self._shell.note(f"If this run is killed, {RESUME_HINT}\n{self.resume_command}")
+        self.begun = True
+        self._shell.changed = True
+
+    async def restart(self, group: Group, descriptors: Sequence[int]) -> int:
+        """Run the user's command for a group, and return its exit status.
 
         The file `descriptors` stay open as long as the command runs.
         """
         import asyncio
 
-        from clusterboot.resize.user_command import fill_placeholders, run_command
+        from clusterboot.resize.user_command import run_command
 
-        if not self.begun:
-            self._shell.note(f"If this run is killed, {RESUME_HINT}\n{self.resume_command}")
-        self.begun = True
-        self._shell.changed = True
         try:
-            status = await run_command(fill_placeholders(self._command, node), descriptors=descriptors)
+            status = await run_command(self._argv_by_name[group[0]], descriptors=descriptors)
         except asyncio.CancelledError:
             stopped = Interrupted()
-            stopped.activity = f"running the command for {node.name}, which continues in the background"
+            stopped.activity = f"running the command for {join_few(group)}, which continues in the background"
             raise stopped from None
         assert status is not None, "the command has no time limit"
         return status

@@ -29,6 +29,7 @@ from clusterboot.core.nodes.views import Views, to_int
 from clusterboot.errors import NodeFailed, Problem, Refused, refusal, warning
 from clusterboot.events import Warn
 from clusterboot.wire.ask import Asker, as_text, ask_or_raise
+from clusterboot.wire.open_files import raise_nofile_limit
 from clusterboot.wire.replies import Command, FilteredCommand
 
 # How many nodes carry the lock. They are called arbiters, and are the members with the lowest IDs. A single
@@ -111,11 +112,19 @@ class Lock:
     `waited` is true if this run had to wait for another run. That run may have moved slots during the wait.
     """
 
-    def __init__(self, fleet: Asker, views: Views, warn: Warn, leaving: Collection[str] = ()) -> None:
+    def __init__(
+        self,
+        fleet: Asker,
+        views: Views,
+        warn: Warn,
+        leaving: Collection[str] = (),
+        *,
+        on_all_nodes: bool = False,
+    ) -> None:
         self._fleet = fleet
         self._warn = warn
         self.token = os.urandom(4).hex()
-        self.nodes = _arbiters(views, leaving)
+        self.nodes = _by_id(views) if on_all_nodes else _arbiters(views, leaving)
         self._renewing = asyncio.Lock()  # lets only one task of this run into `renew` at a time
         self.waited = False
 
@@ -237,18 +246,25 @@ class Lock:
 
 @asynccontextmanager
 async def cluster_lock(
-    fleet: Asker, views: Views, warn: Warn = lambda problems: None, leaving: Collection[str] = ()
+    fleet: Asker,
+    views: Views,
+    warn: Warn = lambda problems: None,
+    leaving: Collection[str] = (),
+    *,
+    on_all_nodes: bool = False,
 ) -> AsyncIterator[Lock]:
     """Prevent other runs from moving slots or restarting nodes in the cluster while the block runs.
 
     `leaving` names the members that this run retires. Raises Refused (`rebalance-running`) if another run is
     active. If one appears later, the block is canceled with the same error. If the ACL user is not allowed to
-    list connections, the run continues with a warning.
+    list connections, the run continues with a warning. With `on_all_nodes`, every node is an arbiter.
     """
+    if on_all_nodes:
+        raise_nofile_limit(2 * len(views))
     # The lock gets its own connections. A shared connection would be closed if a query on it were abandoned
     # mid-reply, and the name would be lost.
     with fleet.separate_connections() as lock_fleet:
-        lock = Lock(lock_fleet, views, warn, leaving)
+        lock = Lock(lock_fleet, views, warn, leaving, on_all_nodes=on_all_nodes)
         await lock.acquire()
         async with _guard_block(lock):
             yield lock
@@ -318,6 +334,10 @@ async def _list_clients(fleet: Asker, nodes: Sequence[str]) -> list[tuple[str, C
     return connections
 
 
+def _by_id(views: Views) -> list[str]:
+    return sorted(views, key=lambda name: views[name].id)
+
+
 def _arbiters(views: Views, leaving: Collection[str] = ()) -> list[str]:
     """Return the nodes that carry the lock, in the order in which every run acquires them.
 
@@ -326,7 +346,7 @@ def _arbiters(views: Views, leaving: Collection[str] = ()) -> list[str]:
     lowest IDs are picked three times: among all nodes, among the nodes that have joined, and among the nodes
     that are not retiring. Every node that is picked at least once is an arbiter.
     """
-    nodes = sorted(views, key=lambda name: views[name].id)
+    nodes = _by_id(views)
     # A node that has not joined lists only itself.
     joined = [name for name in nodes if len(views[name].peers) > 1]
     staying = [name for name in nodes if name not in leaving]

@@ -72,8 +72,10 @@ def _roles_differ(situation: Situation) -> Iterator[Problem]:
         # The nodes run mixed versions, but the cluster may have been formed before they did. So also try the
         # layout that ignores versions, and use the layout that causes fewer warnings.
         layouts.append(place_nodes(topology))
+    by_command = any("promoted_by_command" in view.info for view in situation.views.primaries)
     warnings_by_layout = [
-        list(role_warnings(topology, fresh, situation.staying, formats)) for fresh in layouts
+        list(role_warnings(topology, fresh, situation.staying, formats, by_command=by_command))
+        for fresh in layouts
     ]
     yield from min(warnings_by_layout, key=len)
 
@@ -165,9 +167,12 @@ _RULES: tuple[Callable[[Situation], Iterator[Problem]], ...] = (
 
 
 def role_warnings(
-    topology: Topology, fresh: Placement, current: Places, formats: RdbFormats
+    topology: Topology, fresh: Placement, current: Places, formats: RdbFormats, *, by_command: bool = False
 ) -> Iterator[Problem]:
-    """Yield warnings where the `current` roles differ from those that `fresh` nodes would get."""
+    """Yield warnings where the `current` roles differ from those that `fresh` nodes would get.
+
+    `by_command` means that a primary was told to take over, so an unfinished `roll` may be the cause.
+    """
     listed_as_primary = (node.name for node in topology.nodes if declared_role(node) == "primary")
     # If a node that is listed as a primary is now a replica, its current primary was promoted in its place.
     promoted = {current[name].primary for name in listed_as_primary if name in current}
@@ -178,7 +183,7 @@ def role_warnings(
             problems += _node_role_warnings(topology, node, current)
     yield from problems
     # These warnings are yielded last, but the hints below depend on them.
-    majority_warnings = list(_majority_at_risk(topology, current, formats))
+    majority_warnings = list(_majority_at_risk(topology, current, formats, by_command=by_command))
     already_reported = {problem.node for problem in problems}
     for name, place in current.items():
         primary = place.primary
@@ -195,8 +200,15 @@ def role_warnings(
             hint = f"run CLUSTER FAILOVER on {name} to swap the roles back"
             if not majority_warnings:
                 hint += " (optional)"
+            elif by_command:
+                hint = _after_roll_hint(hint)
             yield _failover_warning(fact, name, peer=primary, hint=hint)
     yield from majority_warnings
+
+
+def _after_roll_hint(failover_hint: str) -> str:
+    # A manual failover could put a primary back on a host that is about to reboot.
+    return f"if 'clusterboot roll' was interrupted, continue it with --since. Otherwise {failover_hint}"
 
 
 def _node_role_warnings(topology: Topology, node: Node, current: Places) -> Iterator[Problem]:
@@ -232,7 +244,9 @@ def _node_role_warnings(topology: Topology, node: Node, current: Places) -> Iter
         yield _failover_warning(fact, name, peer=listed_primary, hint=hint)
 
 
-def _majority_at_risk(topology: Topology, current: Places, formats: RdbFormats) -> Iterator[Problem]:
+def _majority_at_risk(
+    topology: Topology, current: Places, formats: RdbFormats, *, by_command: bool
+) -> Iterator[Problem]:
     """Yield a warning if most primaries share a zone or a host, and failovers could spread them out again.
 
     To win an election, a replica needs votes from a majority of the primaries that serve slots.
@@ -288,6 +302,8 @@ def _majority_at_risk(topology: Topology, current: Places, formats: RdbFormats) 
         "remaining primaries have no majority, so no replica can take over."
     )
     hint = f"run CLUSTER FAILOVER on {join_words(to_promote)} to spread the primaries out again"
+    if by_command:
+        hint = _after_roll_hint(hint)
     first = to_promote[0]
     yield warning("majority-at-risk", message, first, peer=current[first].primary, hint=hint)
 

@@ -16,7 +16,7 @@ from itertools import permutations
 from typing import Literal
 
 from clusterboot.base.command_lines import DOWN
-from clusterboot.base.wording import it_or_them, join_few, join_words, with_verb
+from clusterboot.base.wording import join_few, join_words, with_verb
 from clusterboot.core.nodes.views import View, Views, group_pairs
 from clusterboot.errors import Kind, Lasting, Problem, not_ready, refusal, warning
 
@@ -68,6 +68,7 @@ _READS_CLIENT_ADDRESS_SINCE = (8, 0)  # Valkey
 # The names of a replica and of its primary.
 _Pair = tuple[str, str]
 
+FINISH_UPGRADE_HINT = "finish the upgrade soon with 'clusterboot roll', which skips the upgraded nodes"
 _HINT_PLANNED = (
     "make the older node the primary (role and replica_of in the topology), upgrade it, or put it in a "
     "separate cluster"
@@ -251,8 +252,7 @@ def failover_warnings(primary_of: Mapping[str, str], views: Views) -> Iterator[P
         what = f"{join_few(sources)} cannot replicate {successors}"
         reason = _incompatibility(sender=views[name], reader=views[source])
         message = f"after a failover {what}: {reason}."
-        hint = "finish the upgrade soon: run CLUSTER FAILOVER on the newer node, then upgrade the older one"
-        yield warning("failover-not-followed", message, node=source, peer=name, hint=hint)
+        yield warning("failover-not-followed", message, node=source, peer=name, hint=FINISH_UPGRADE_HINT)
     for group in _group_by_versions(with_older_replica, views):
         name, source = group[0]
         names = [replica for replica, _ in group]
@@ -260,8 +260,7 @@ def failover_warnings(primary_of: Mapping[str, str], views: Views) -> Iterator[P
         what = f"{with_verb(names, 'replicates')} {primaries}"
         reason = _incompatibility(sender=views[source], reader=views[name])
         message = f"{what} only until the next full sync: {reason}."
-        hint = f"upgrade {join_words(names)} soon, or replace {it_or_them(names)} with newer nodes"
-        yield warning("failover-not-followed", message, node=name, peer=source, hint=hint)
+        yield warning("failover-not-followed", message, node=name, peer=source, hint=FINISH_UPGRADE_HINT)
 
 
 def _shard_id(view: View) -> str:

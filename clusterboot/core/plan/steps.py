@@ -168,12 +168,19 @@ class Reset(NamedTuple):
 class Restart(NamedTuple):
     """Restart `node`, a replica or a primary without slots. This is not a `Step`: only `roll` restarts nodes.
 
-    If `emptied` is set, the node is a primary whose slots must first be moved away.
+    If `emptied` is set, the node is a primary whose slots must first be moved away. If other nodes get the
+    same command, `group` has all of them, including `node`.
     """
 
     node: str
     emptied: bool = False
+    group: tuple[str, ...] = ()
     kind: str = "restart"
+
+    @property
+    def nodes(self) -> tuple[str, ...]:
+        """All nodes that the step's command may restart."""
+        return self.group or (self.node,)
 
 
 _SlotStep = SetEpoch | BumpEpoch | AddSlots | DropSlots

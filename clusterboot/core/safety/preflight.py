@@ -17,7 +17,11 @@ from clusterboot.base.slots import Slots
 from clusterboot.base.wording import join_few, join_words, with_verb
 from clusterboot.core.nodes import addressing
 from clusterboot.core.nodes.masterauth import masterauth_refusals, masterauth_warnings
-from clusterboot.core.nodes.versions import bus_version_problems, replica_version_refusals
+from clusterboot.core.nodes.versions import (
+    FINISH_UPGRADE_HINT,
+    bus_version_problems,
+    replica_version_refusals,
+)
 from clusterboot.core.nodes.views import Peer, View, Views, group_pairs, to_int
 from clusterboot.core.plan.steps import Meet
 from clusterboot.core.safety.held_syncs import OLD_KEYS_CAUTION, hold_warnings
@@ -177,8 +181,8 @@ def _mixed_major_versions(views: Views) -> Iterator[Problem]:
         for (kind, major), name in sorted(majors.items()):
             examples.append(f"{kind} {major} on {name}")
         versions = ", ".join(examples)
-        hint = "finish the upgrade soon: a replica must not run an older version than its primary"
-        yield warning("mixed-versions", f"the nodes run different major versions: {versions}.", hint=hint)
+        message = f"the nodes run different major versions: {versions}."
+        yield warning("mixed-versions", message, hint=FINISH_UPGRADE_HINT)
 
 
 def _info_refused(views: Views) -> Iterator[Problem]:

@@ -32,7 +32,7 @@ from clusterboot.core.observe.look import look_at
 from clusterboot.core.plan.open_slots import needs_settling
 from clusterboot.core.plan.steps import CommandStep, Failover, MoveSlots, Replicate
 from clusterboot.errors import NodeFailed
-from clusterboot.events import Event, Note
+from clusterboot.events import Event, Note, Reporter
 from clusterboot.resize.redirects import reconnect_delay
 from clusterboot.wire import ask
 from clusterboot.wire.ask import POLL_SECONDS, Asker, as_text, now, poll_while
@@ -153,6 +153,11 @@ async def _link_age(fleet: Asker, name: str) -> int | None:
     return max(0, int(age_match[1]) - 1)
 
 
+def limits_elections(view: View) -> bool:
+    """Whether a server needs pauses between the manual failovers of a shard. Valkey 8.1 and later do not."""
+    return not (view.kind == "valkey" and view.version >= (8, 1))
+
+
 async def _election_delay(fleet: Asker, view: View, link_age: int) -> float:
     """Return the seconds until a replica can be elected again, or 0.
 
@@ -167,7 +172,7 @@ async def _election_delay(fleet: Asker, view: View, link_age: int) -> float:
     Valkey 8.1 needs no delay. Valkey 8.0 needs the delay, because its primaries do not vote again that soon
     (clusterSendFailoverAuthIfNeeded).
     """
-    if view.kind == "valkey" and view.version >= (8, 1):
+    if not limits_elections(view):
         return 0.0
     [state] = await fleet.ask(view.name, ask.CLUSTER_INFO)
     has_asked_for_votes = "cluster_stats_messages_auth-req_sent" in parse_fields(state)
@@ -380,20 +385,43 @@ async def _wait_for_sync(fleet: Asker, step: Replicate, primary: View, progress:
         await asyncio.sleep(POLL_SECONDS)
 
 
-async def wait_for_resync(fleet: Asker, replica: View, views: Views, helper: Helper | None = None) -> None:
-    """Wait while a restarted replica syncs from its unchanged primary. `views` are from before the restart.
+async def wait_for_resync(
+    fleet: Asker, replicas: Sequence[View], views: Views, report: Reporter, helper: Helper | None = None
+) -> None:
+    """Wait while restarted replicas sync from their unchanged primaries, which `views` show.
 
-    Until the sync is done, the replica has keys that clients have since deleted. A look could wrongly
-    conclude that the primary has lost these keys. If the primary changes or the sync stalls, this function
-    returns, so that the next look finds out why.
+    Until its sync is done, a replica has keys that clients have since deleted. A look could wrongly conclude
+    that the primary has lost these keys. If the primary changes or the sync stalls, the wait ends, so that
+    the next look finds out why.
 
-    The replica rejects reads during the wait, because it may have restarted empty or from an old file.
+    A replica rejects reads during the wait, because it may have restarted empty or from an old file.
     """
-    primary_name = views.name_by_id.get(replica.me.primary_id or "")
-    if primary_name is None or not replica.key_count:
+    with_keys = [view for view in replicas if view.key_count and view.me.primary_id in views.name_by_id]
+    if not with_keys:
         return
-    primary = views[primary_name]
-    step = Replicate(node=replica.name, primary=primary.name)
+    is_syncing = {view.name: _sync_check(fleet, view.name, views.primary_of(view)) for view in with_keys}
+
+    async def same_error(error: BaseException) -> BaseException:
+        """Leave the error as it is, because there is no result to add to it."""
+        return error
+
+    boost = Boost(fleet, is_syncing.keys(), helper)
+    async with revert_on_failure(boost, same_error):
+        with suppress(NodeFailed):
+            syncing = [name for name in is_syncing if await is_syncing[name]()]
+            await boost.borrow(syncing, stale_reads=True)  # turns stale reads off
+            for name in syncing:
+                report(Note(f"waiting until {name} is in sync"))
+                await poll_while(is_syncing[name])
+        with suppress(NodeFailed):  # if the revert fails, the caller's `up` finds the mark and reverts it
+            # Allow reads again even if a replica has not synced, because the next look must read its keys.
+            await boost.revert_borrowed(is_syncing.keys(), after_sync=False)
+    boost.stop_idle_helper()
+
+
+def _sync_check(fleet: Asker, replica: str, primary: View) -> Callable[[], Awaitable[bool]]:
+    """Return a function that tells whether a replica is still syncing from `primary`, and making progress."""
+    step = Replicate(node=replica, primary=primary.name)
     delay = min(to_int(primary.config.get(SYNC_DELAY, "5")), _STALL_SECONDS)
     deadline = Deadline(delay + _RECONNECT_SECONDS, bounded=False)
 
@@ -406,20 +434,7 @@ async def wait_for_resync(fleet: Asker, replica: View, views: Views, helper: Hel
             return False
         return reason is not None and not deadline.expired
 
-    async def same_error(error: BaseException) -> BaseException:
-        """Leave the error as it is, because there is no result to add to it."""
-        return error
-
-    boost = Boost(fleet, [replica.name], helper)
-    async with revert_on_failure(boost, same_error):
-        with suppress(NodeFailed):
-            if await is_syncing():
-                await boost.borrow([replica.name], stale_reads=True)  # turns stale reads off
-                await poll_while(is_syncing)
-        with suppress(NodeFailed):  # if the revert fails, the caller's `up` finds the mark and reverts it
-            # Allow reads again even if the replica has not synced, because the next look must read its keys.
-            await boost.revert_borrowed([replica.name], after_sync=False)
-    boost.stop_idle_helper()
+    return is_syncing
 
 
 async def _sync_state(fleet: Asker, step: Replicate, primary: View) -> tuple[str | None, str, list[int]]:

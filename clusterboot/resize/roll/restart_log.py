@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 
 from clusterboot.core.application.users import parse_users
 from clusterboot.core.nodes.borrowed import original_settings
@@ -27,10 +27,12 @@ class RestartLog:
         self.warnings = Warnings(report)
         # If several nodes lose the same thing, only the warning about the first node is kept.
         self._warning_by_loss: dict[str, Problem] = {}
-        # The users that were in use on the last restarted node, just before its restart.
+        # The first node that had each list of changes.
+        self._node_by_changes: dict[tuple[str, ...], str] = {}
+        # The users that were in use in the last group, just before its restart.
         self._users_before_restart: set[str] = set()
-        # That node's setup before and after its restart. `check_losses` compares and then clears them.
-        self._unchecked: tuple[Setup, Setup] | None = None
+        # The last group's setups before and after its restart. `check_losses` compares and then clears them.
+        self._unchecked: list[tuple[Setup, Setup]] = []
 
     async def before(self, view: View) -> Setup:
         """Return the setup of a node that is about to restart."""
@@ -39,7 +41,7 @@ class RestartLog:
         # node shows these clients after the restart.
         users_by_node = {view.name: setup.users}
         in_use = await users_in_use(self._fleet, users_by_node, warn=_ignore, seconds=0.0)  # one sample
-        self._users_before_restart = in_use[view.name]
+        self._users_before_restart |= in_use[view.name]
         if view.me.is_replica:  # after a failover, the former primary will log in to this node as masteruser
             self._users_before_restart.add(view.config.get("masteruser", ""))
         return setup
@@ -47,22 +49,34 @@ class RestartLog:
     async def after(self, before: Setup, view: View) -> None:
         """Report what has changed on a node that is back, and keep both setups for `check_losses`."""
         after = await self._read(view)
-        for change in restarts.describe_changes(before, after):
-            self.changes.append((view.name, change))
-            self._report(Note(f"changed on {view.name}: {change}"))
-        self._unchecked = before, after
-
-    async def check_losses(self, members: Iterable[str]) -> None:
-        """Raise NodeFailed if the last restart lost a user that clients are using; warn of other losses."""
-        if self._unchecked is None:
+        self._unchecked.append((before, after))
+        changes = tuple(restarts.describe_changes(before, after))
+        if not changes:
             return
-        before, after = self._unchecked
-        self._unchecked = None
+        self.changes += [(view.name, change) for change in changes]
+        first_node = self._node_by_changes.setdefault(changes, view.name)
+        if first_node != view.name:
+            self._report(Note(f"{view.name} has the same changes as {first_node}"))
+            return
+        for change in changes:
+            self._report(Note(f"changed on {view.name}: {change}"))
+
+    async def check_losses(self, members: Collection[str]) -> None:
+        """Raise NodeFailed if the last restart lost a user that clients are using; warn of other losses."""
+        used_by_group = self._users_before_restart
+        self._users_before_restart = set()
+        while self._unchecked:
+            before, after = self._unchecked.pop(0)
+            await self._check_node(before, after, members, used_by_group)
+
+    async def _check_node(
+        self, before: Setup, after: Setup, members: Collection[str], used_by_group: set[str]
+    ) -> None:
         lost = restarts.lost_users(before, after)
         # If no user was lost, ask no member.
         users_by_member = dict.fromkeys(members, lost) if lost else {}
         in_use = await users_in_use(self._fleet, users_by_member, self.warnings.add)
-        all_in_use = self._users_before_restart.union(*in_use.values())
+        all_in_use = used_by_group.union(*in_use.values())
         needed = sorted(user for user in lost if user in all_in_use)
         unused = [user for user in lost if user not in needed]
         new_warning_by_loss = restarts.loss_warnings(before, after, unused)

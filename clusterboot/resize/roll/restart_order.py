@@ -1,30 +1,46 @@
-"""Decides the order in which the nodes of a live cluster are restarted, one at a time. Pure.
+"""Decides the order in which the nodes of a live cluster are restarted. Pure.
 
-    each shard: its replicas → a failover → the former primary
+    each group of several nodes:  failovers away from the group → the group
+    each shard's other nodes:     its replicas → a failover → the former primary
+    at the end:                   the failovers that spread the primaries out again
 
 If a primary has no replica, its slots are first moved to the other primaries. Each step is chosen from a new
-look, so resuming a killed run needs no special handling. A node is done if it has started since a given time.
-If no time is given, a node is done if it runs the newest version while some other node runs an older one.
+look, so a resumed run needs no record of the steps. A node is done if it has started since a given time. If
+no time is given, a node is done if it runs the newest version while some other node runs an older one.
 """
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from typing import NamedTuple
 
 from clusterboot.base.addresses import BUS_PROTECTED_MODE
-from clusterboot.base.command_lines import UP, call_line, call_lines
-from clusterboot.base.slots import NO_SLOTS, Slots
+from clusterboot.base.command_lines import call_line
 from clusterboot.base.wording import join_few
 from clusterboot.core.nodes.leftover_settings import barred_promotion_warning, is_barred
-from clusterboot.core.nodes.masterauth import masterauth_refusals
 from clusterboot.core.nodes.versions import needs_unprotected_bus
-from clusterboot.core.nodes.views import View, Views, to_int
+from clusterboot.core.nodes.views import View, Views
 from clusterboot.core.plan.steps import Failover, Restart
-from clusterboot.errors import Problem, refusal
-from clusterboot.topology import Node, Role, Topology
+from clusterboot.errors import Problem
+from clusterboot.resize.roll.spread import Spread, spread_of, spread_out
+from clusterboot.topology import Topology
 
 Step = Restart | Failover
+# The names of the nodes that get the same command.
+Group = tuple[str, ...]
+
+
+class SwitchBack(NamedTuple):
+    """At the end of a run, the shards of `nodes` may fail over until the spread is as good as `enough`.
+
+    None stands for the best possible spread.
+    """
+
+    nodes: frozenset[str] = frozenset()
+    enough: Spread | None = None
+
+
+_NO_SWITCH_BACK = SwitchBack()
 
 
 def restarted_nodes(
@@ -42,13 +58,18 @@ def restarted_nodes(
     newest = max(versions.values())
     upgraded = frozenset(name for name, version in versions.items() if version == newest)
     if since is not None:
-        max_uptime = now - since
-        # An uptime of -1 means that it is unknown. Such a node does not count as restarted.
-        return frozenset(name for name in upgraded if 0 <= views[name].uptime <= max_uptime)
+        return upgraded & started_since(views, since, now)
     all_run_same_version = len(upgraded) == len(versions)
     if named or all_run_same_version:
         return frozenset()
     return upgraded
+
+
+def started_since(views: Views, since: float, now: float) -> frozenset[str]:
+    """Return the nodes that have started after `since`. `since` and `now` are Unix times."""
+    max_uptime = now - since
+    # An uptime of -1 means that it is unknown. Such a node does not count as restarted.
+    return frozenset(name for name, view in views.items() if 0 <= view.uptime <= max_uptime)
 
 
 def _version(view: View) -> tuple[bool, tuple[int, ...]]:
@@ -68,173 +89,197 @@ def upgrade_note(view: View) -> str:
     return f"if you are upgrading to Redis 8.12 or later, the config file needs '{BUS_PROTECTED_MODE} no'"
 
 
-def plan_restarts(topology: Topology, views: Views, done: Collection[str]) -> tuple[Step, ...]:
-    """Return all remaining steps, in order. The nodes in `done` need no restart.
-
-    A shard whose primary is done comes first, because that shard is partly finished. Shards without replicas
-    come next, because their keys have to move to other primaries. A primary that receives keys must not run
-    an older version than the node that sends them.
-    """
-    positions = {node.name: index for index, node in enumerate(topology.nodes)}
-    replicas_by_primary: dict[str, list[str]] = {view.name: [] for view in views.primaries}
-    for name, view in views.items():
-        if view.me.is_replica:
-            primary = views.name_by_id.get(view.me.primary_id or "")
-            if primary is None:
-                primary = name  # its primary is not among the views, so it counts as a shard of its own
-            replicas_by_primary.setdefault(primary, []).append(name)
-
-    def shard_rank(primary: str) -> tuple[bool, bool, int]:
-        replicas = replicas_by_primary[primary]
-        position = min(positions[name] for name in (primary, *replicas))
-        needs_restart = primary not in done
-        has_replicas = bool(replicas)
-        return needs_restart, has_replicas, position  # False sorts first
-
-    steps: list[Step] = []
-    for primary in sorted(replicas_by_primary, key=shard_rank):
-        steps += _shard_steps(primary, replicas_by_primary[primary], views, done=done, barred=topology.barred)
-    return tuple(steps)
+def switch_back_for(
+    topology: Topology, views: Views, affected: frozenset[str], *, resumed: bool
+) -> SwitchBack:
+    """Return how to leave the primaries after restarting the `affected` nodes. `views` show the start."""
+    if resumed:  # the roles from before the first run are unknown
+        return SwitchBack(affected)
+    owners = [node for node in topology.nodes if views[node.name].me.slots]
+    replaced = affected.intersection(node.name for node in owners)
+    spread = spread_of(owners)
+    # With two hosts or zones, one of them always has half of the primaries. With more, a spread that earlier
+    # failovers have spoiled is not worth keeping.
+    can_be_safe = len(spread_of(topology.nodes).zones) > 2
+    if spread.risks_majority and can_be_safe:
+        return SwitchBack(replaced)
+    return SwitchBack(replaced, enough=spread)
 
 
-def _shard_steps(
-    primary: str, replicas: list[str], views: Views, done: Collection[str], barred: Collection[str]
-) -> Iterator[Step]:
-    yield from (Restart(name) for name in replicas if name not in done)
-    # `primary` names a replica if that replica's own primary is not among the views.
-    if primary in done or views[primary].me.is_replica:
-        return
-    has_slots = bool(views[primary].me.slots)
-    if has_slots and replicas:
-        successor = _successor(replicas, views, done=done, barred=barred)
-        yield Failover(node=successor, peer=primary)
-    yield Restart(primary, emptied=has_slots and not replicas)
+def plan_restarts(
+    topology: Topology,
+    views: Views,
+    done: Collection[str],
+    groups: Iterable[Group] = (),
+    switch_back: SwitchBack = _NO_SWITCH_BACK,
+) -> tuple[Step, ...]:
+    """Return all remaining steps, in order. The nodes in `done` need no restart."""
+    planner = _Planner(topology, views, done)
+    planner.restart_groups(groups)
+    planner.restart_single_nodes()
+    planner.switch_back(switch_back)
+    return tuple(planner.steps)
 
 
-def _successor(replicas: list[str], views: Views, done: Collection[str], barred: Collection[str]) -> str:
-    """Return the replica to promote: one with the oldest version, and if possible not barred from elections.
+class _Planner:
+    """Collects the steps, and tracks the roles and versions that the nodes will have after them."""
 
-    The version comes first, because an older replica cannot sync with a newer primary, unless only the patch
-    level differs. A replica that has yet to restart counts as the newest, since the restart may upgrade it.
+    def __init__(self, topology: Topology, views: Views, done: Collection[str]) -> None:
+        self.steps: list[Step] = []
+        self._nodes = {node.name: node for node in topology.nodes}
+        self._done = set(done)
+        self._versions = {name: _version(view) for name, view in views.items()}
+        self._newest = max(self._versions.values())
+        # The topology has the bars from the start of the run, because a restart drops one set at runtime.
+        self._barred = topology.barred.union(name for name, view in views.items() if is_barred(view))
+        self._owners = {name for name, view in views.items() if view.me.slots}
+        self._replicas: dict[str, list[str]] = {}  # by primary
+        for name, view in views.items():
+            primary = views.primary_of(view).name
+            replicas = self._replicas.setdefault(primary, [])
+            if name != primary:
+                replicas.append(name)
 
-    `barred` has the nodes that were barred at the start of the run. Their current views may not show the bar,
-    because a restart drops a bar that was set at runtime.
-    """
-    newest = max(_version(views[name]) for name in replicas)
+    def restart_groups(self, groups: Iterable[Group]) -> None:
+        """Add the steps for the groups of several nodes.
 
-    def rank(name: str) -> tuple[object, ...]:
-        is_valkey, version = _version(views[name]) if name in done else newest
+        The group with the fewest primaries comes first. So a resumed run continues with the group that the
+        earlier run was emptying, and never promotes a node whose reboot may be pending.
+        """
+        pending = [group for group in groups if len(group) > 1 and not self._done.issuperset(group)]
+        while pending:
+            group = min(pending, key=lambda names: len(self._owners.intersection(names)))
+            pending.remove(group)
+            eligible = {}
+            for name in group:
+                if name in self._owners:
+                    outside = [replica for replica in self._replicas[name] if replica not in group]
+                    # Prefer a replica that is done, because it can stay the primary.
+                    eligible[name] = sorted(outside, key=lambda replica: replica not in self._done)
+            for primary, successor in self._successors(eligible).items():
+                self._fail_over(primary, successor)
+            for name in group:
+                self._restart(name, group)
+
+    def restart_single_nodes(self) -> None:
+        """Add the steps for all other nodes, shard by shard.
+
+        A shard whose primary is done comes first, because that shard is partly finished. Shards without
+        replicas come next, because their keys have to move to other primaries. A primary that receives keys
+        must not run an older version than the node that sends them.
+        """
+        positions = {name: index for index, name in enumerate(self._nodes)}
+
+        def shard_rank(primary: str) -> tuple[bool, bool, int]:
+            replicas = self._replicas[primary]
+            position = min(positions[name] for name in (primary, *replicas))
+            needs_restart = primary not in self._done
+            has_replicas = bool(replicas)
+            return needs_restart, has_replicas, position  # False sorts first
+
+        primaries = sorted(self._replicas, key=shard_rank)
+        # Replicas restart before they take over, and that may upgrade them.
+        for name in self._nodes.keys() - self._done:
+            self._versions[name] = self._newest
+        replaced = self._owners - self._done
+        successors = self._successors({name: self._replicas[name] for name in primaries if name in replaced})
+        for primary in primaries:
+            for replica in self._replicas[primary]:
+                self._restart(replica)
+            if primary in successors:
+                self._fail_over(primary, successors[primary])
+            self._restart(primary)
+
+    def switch_back(self, goal: SwitchBack) -> None:
+        """Add the failovers that spread out the primaries. They stay within a version, and respect bars."""
+        candidates = {}
+        for primary, replicas in self._replicas.items():
+            if primary not in self._owners or goal.nodes.isdisjoint((primary, *replicas)):
+                continue
+            equals = [name for name in replicas if self._versions[name] == self._versions[primary]]
+            eligible = [name for name in equals if name not in self._barred]
+            candidates[primary] = [primary, *eligible]
+        for primary, successor in self._choose(candidates, goal.enough).items():
+            if successor != primary:
+                self._fail_over(primary, successor)
+
+    def _successors(self, eligible: Mapping[str, Sequence[str]]) -> dict[str, str]:
+        """Choose one of each primary's `eligible` replicas: by `_rank`, and then by zone and host."""
+        candidates = {}
+        for primary, replicas in eligible.items():
+            if replicas:
+                best_rank = min(map(self._rank, replicas))
+                candidates[primary] = [name for name in replicas if self._rank(name) == best_rank]
+        return self._choose(candidates)
+
+    def _rank(self, replica: str) -> tuple[object, ...]:
+        """Return a replica's rank as a successor. The lowest wins.
+
+        The version comes first, because an older replica cannot sync with a newer primary, unless only the
+        patch level differs.
+        """
+        is_valkey, version = self._versions[replica]
         major_and_minor = version[:2]
-        has_bar = name in barred or is_barred(views[name])
-        return is_valkey, major_and_minor, has_bar, version  # the lowest wins, compared in this order
+        return is_valkey, major_and_minor, replica in self._barred, version
 
-    return min(replicas, key=rank)
+    def _choose(
+        self, candidates: Mapping[str, Sequence[str]], enough: Spread | None = None
+    ) -> dict[str, str]:
+        """Return each primary's first candidate, or a later one where that improves the spread."""
+        choice = {name: self._nodes[name] for name in self._owners}
+        candidate_nodes = {}
+        for primary, names in candidates.items():
+            candidate_nodes[primary] = [self._nodes[name] for name in names]
+            choice[primary] = self._nodes[names[0]]
+        improved = spread_out(choice, candidate_nodes, enough)
+        return {primary: improved[primary].name for primary in candidates}
+
+    def _fail_over(self, primary: str, successor: str) -> None:
+        self.steps.append(Failover(node=successor, peer=primary))
+        shard = {primary, *self._replicas.pop(primary)}
+        self._replicas[successor] = [name for name in self._nodes if name in shard and name != successor]
+        self._owners.remove(primary)
+        self._owners.add(successor)
+
+    def _restart(self, name: str, group: Group = ()) -> None:
+        if name in self._done:
+            return
+        # If a primary in a group still has slots, `roll/refusals` refuses the plan.
+        self.steps.append(Restart(name, emptied=name in self._owners and not group, group=group))
+        self._done.add(name)
+        self._versions[name] = self._newest  # the restart may upgrade it
 
 
-def barred_warnings(steps: Iterable[Step], views: Views) -> Iterator[Problem]:
-    """Yield a warning for each barred replica that replaces a primary that is not barred."""
-    for step in steps:
-        if not isinstance(step, Failover):
-            continue
-        if is_barred(views[step.node]) and not is_barred(views[step.peer]):
+def barred_warnings(steps: Sequence[Step], views: Views) -> Iterator[Problem]:
+    """Yield a warning for each barred replica that permanently replaces a primary that is not barred."""
+    failovers = [step for step in steps if isinstance(step, Failover)]
+    for index, step in enumerate(failovers):
+        is_temporary = any(later.peer == step.node for later in failovers[index:])
+        if is_barred(views[step.node]) and not is_barred(views[step.peer]) and not is_temporary:
             commands = (call_line([step.peer], "CLUSTER FAILOVER"),)
             hint = "to hand the slots back once 'roll' has finished, run:"
             yield barred_promotion_warning(step.node).with_hint(hint, commands=commands)
 
 
-def describe_step(step: Step) -> str:
-    """Return a description of a step."""
+def without_repeated_groups(steps: Iterable[Step]) -> Iterator[Step]:
+    """Yield the steps, but only the first restart of each group, because its command runs once."""
+    seen = set()
+    for step in steps:
+        if isinstance(step, Restart):
+            if step.nodes in seen:
+                continue
+            seen.add(step.nodes)
+        yield step
+
+
+def describe_step(step: Step, skipped: Collection[str] = ()) -> str:
+    """Return a description of a step. For a restart, it covers the whole group."""
     if isinstance(step, Failover):
         return f"{step.node} takes over from {step.peer}"
-    return f"move all slots off {step.node}, then restart it" if step.emptied else f"restart {step.node}"
-
-
-def with_emptied_primary(topology: Topology, views: Views, name: str | None) -> Topology:
-    """Return a topology with the current roles, in which the primary `name` has no slots.
-
-    If `name` is None, all primaries get the slots from the topology file again.
-    """
-    replicas = {replica for replica, view in views.items() if view.me.is_replica}
-    # If the topology assigns slots to a node that is currently a replica, distribute all slots evenly.
-    replica_has_slots = any(node.slots and node.name in replicas for node in topology.nodes)
-    uses_slots_from_file = name is None and not replica_has_slots
-    nodes = []
-    for node in topology.nodes:
-        role: Role = "replica" if node.name in replicas else "primary"
-        primary = views.name_by_id.get(views[node.name].me.primary_id or "")
-        slots: Slots | None = None
-        if node.name == name:
-            slots = NO_SLOTS
-        elif uses_slots_from_file and role == "primary":
-            slots = node.slots
-        nodes.append(node._replace(role=role, replica_of=primary, slots=slots))
-    # Unset the number of `primaries`. Otherwise `up` could change the nodes' roles to reach that number.
-    return topology._replace(nodes=tuple(nodes), primaries=None)
-
-
-def with_current_slots(topology: Topology, views: Views) -> Topology:
-    """Return a topology with the current roles and slots."""
-    with_current_roles = with_emptied_primary(topology, views, name=None)  # None empties no primary
-    nodes = []
-    for node in with_current_roles.nodes:
-        if node.role == "replica":
-            nodes.append(node)
-        else:
-            nodes.append(node._replace(slots=views[node.name].me.slots))
-    return topology._replace(nodes=tuple(nodes), balance="slots")
-
-
-def restart_refusals(
-    steps: Collection[Step], views: Views, needed: Mapping[str, int], nodes: Iterable[Node] = ()
-) -> Iterator[Problem]:
-    """Yield a refusal wherever `steps` would keep clients from reading or writing keys.
-
-    `needed` holds the number of replicas that each node needs to accept writes (min-replicas-to-write).
-    `nodes` are the topology's nodes, which say where each password comes from.
-    """
-    primary_ids = {name: view.me.primary_id or view.id for name, view in views.items()}
-    replica_counts = Counter(view.me.primary_id for view in views.values() if view.me.is_replica)
-    affected_primary_ids = {primary_ids[step.node] for step in steps}
-    blocked = []
-    for name, least in needed.items():
-        if primary_ids[name] not in affected_primary_ids:
-            continue
-        replica_count = replica_counts[primary_ids[name]]
-        replicas_during_restart = replica_count - 1
-        if replica_count > 0 and replicas_during_restart < least:
-            blocked.append(name)
-    if blocked:
-        yield _writes_refusal(blocked, views)
-    # After a failover, the former primary is a replica, and needs the password of its successor.
-    successor_by_primary = {step.peer: step.node for step in steps if isinstance(step, Failover)}
-    yield from masterauth_refusals(successor_by_primary, views, nodes)
-    for step in steps:
-        if isinstance(step, Restart) and step.emptied and len(views.primaries) == 1:
-            yield refusal(
-                "no-replica",
-                f"{step.node} has no replica and no other primary can take its slots, so clients would get "
-                "errors while it restarts.",
-                step.node,
-                hint=f"add a replica to the topology and run '{UP}', then run this command again",
-            )
-
-
-def _writes_refusal(blocked: Sequence[str], views: Views) -> Problem:
-    """Return the refusal for min-replicas-to-write, with commands to turn the setting off and restore it."""
-    names = join_few(blocked)
-    setting = "min-replicas-to-write"
-    message = f"{names} would reject writes while a replica restarts, because of min-replicas-to-write."
-    problem = refusal("writes-would-stop", message, blocked[0])
-    # The config files must change too. A restarted replica takes the value from its config file again, and
-    # is then promoted.
-    hint = f"for these restarts only, set {setting} to 0, both in any config file that sets it and at runtime"
-    if not all(setting in views[name].config for name in blocked):  # CONFIG is denied, so `call` would fail
-        return problem.with_hint(f"{hint}. Note its value first, and restore it afterward")
-    everywhere = len(blocked) == len(views)
-    zeros = {name: [f"CONFIG SET {setting} 0"] for name in blocked}
-    lowering_lines = call_lines(zeros, all_nodes=everywhere)
-    originals = {name: [f"CONFIG SET {setting} {to_int(views[name].config[setting])}"] for name in blocked}
-    restoring_lines = call_lines(originals, all_nodes=everywhere)
-    lines = (*lowering_lines, "rerun 'roll'. Afterward, restore the config files and run:", *restoring_lines)
-    # All lines are shown to the user, but only the lowering lines are commands to run before the rerun.
-    return problem.with_hint(f"{hint}:", commands=lowering_lines, extra_lines=lines)
+    if step.emptied:
+        return f"move all slots off {step.node}, then restart it"
+    required = [name for name in step.nodes if name not in skipped]
+    neighbors = [name for name in step.nodes if name in skipped]
+    if neighbors:
+        return f"restart {join_few(required)}; {join_few(neighbors)} may restart too"
+    return f"restart {join_few(required)}"

@@ -1,84 +1,161 @@
-"""Waits for a node that `roll` restarts, and finds out whether it came back as it should."""
+"""Waits for the nodes that `roll` restarts, and finds out whether they came back as they should."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Collection, Iterator
 
 from clusterboot.base.causes import Cause
-from clusterboot.base.command_lines import REBALANCE
 from clusterboot.base.deadline import Deadline
+from clusterboot.base.wording import inflect, join_few
 from clusterboot.core.nodes.parsing import parse_fields
-from clusterboot.core.nodes.views import View, to_int
+from clusterboot.core.nodes.views import View, Views, to_int
 from clusterboot.errors import Kind, NodeFailed, Problem, node_problem
 from clusterboot.events import Note, Reporter
 from clusterboot.wire.ask import INFO_PERSISTENCE, Asker
 from clusterboot.wire.replies import loading_problem
 
 _POLL_SECONDS = 0.1
+# The exit status of ssh if it cannot connect or loses its connection, as it does when the host reboots.
+_SSH_FAILED = 255
 # This advice is safe, because the server owns no slots, and so no replica syncs from it.
 _START_STEP = "start it with its data (if it exits, see its log and 'clusterboot explain restart-failed')"
+_REBOOT_STEP = "if its host is still rebooting, wait for it, and allow more time with --timeout"
 _SERVER_STEPS = {
+    Cause.TIMED_OUT: _REBOOT_STEP,
+    Cause.NO_ROUTE: _REBOOT_STEP,
     Cause.NOT_LISTENING: f"{_START_STEP}, and make sure that your command starts the server again",
     # The other nodes still log in to this node with the old password, and `roll` needs every node to work.
     Cause.WRONG_LOGIN: "start it again with the other nodes' password, which a restart must not change",
 }
 
 
-async def failed_command_problem(fleet: Asker, before: View, status: int) -> Problem:
-    """Return the problem for a failed restart command. Its message says what state the server is in now."""
-    problem, _ = await _why_not_back(fleet, before)
-    if problem and problem.cause is Cause.HUNG_UP:
-        # Ask again, because the connection that closed may have been the one to the old process.
-        problem, _ = await _why_not_back(fleet, before)
-    server_step = None
-    hint = "fix the command (see its output), and finish its work on this node by hand"
-    if problem is None or problem.cause is Cause.LOADING:
-        state = "but the node has restarted"
-    elif problem.kind is Kind.NOT_RESTARTED:
-        state = "and the node has not restarted"
-        hint = "fix the command (see its output)"
-    elif problem.cause in Cause.MAYBE_DEAD:
-        is_down = problem.cause is Cause.NOT_LISTENING
-        state = "and the node is down" if is_down else "and the node does not answer"
-        server_step = _START_STEP
+async def failed_command_problem(fleet: Asker, before: Views, status: int) -> Problem:
+    """Return the problem for a group's failed command. Its message says what state the servers are in now."""
+    states = await _states(fleet, before)
+    failures = [problem for problem in states.values() if problem and problem.cause is not Cause.LOADING]
+    faults = [problem for problem in failures if problem.kind is not Kind.NOT_RESTARTED]
+    worst = next(iter(faults + failures), None)
+    names = list(before)  # the nodes that are in the worst state
+    if worst is not None:
+        names = [name for name, problem in states.items() if problem and problem.cause is worst.cause]
+    if len(names) < len(before):
+        subject = join_few(names)
     else:
-        state = f"and {problem.message.removesuffix('.')}"
-        server_step = problem.advice
-    message = f"the command for {before.name} failed with exit status {status}, {state}."
-    return node_problem("restart-failed", message, before.name, hint=hint, server_steps=server_step)
+        subject = "the node" if len(names) == 1 else "the nodes"
+    server_step = None
+    hint = "fix the command (see its output), and finish its work there by hand"
+    if worst is None:
+        state = f"but {subject} {inflect('has', names)} restarted"
+    elif worst.kind is Kind.NOT_RESTARTED:
+        state = f"and {subject} {inflect('has', names)} not restarted"
+        hint = "fix the command (see its output)"
+    elif worst.cause is Cause.NOT_LISTENING:
+        state = f"and {subject} {inflect('is', names)} down"
+        server_step = _start_step(names)
+    elif worst.cause in Cause.MAYBE_DEAD:
+        state = f"and {subject} {inflect('does', names)} not answer"
+        server_step = _start_step(names)
+    else:
+        state = f"and {worst.message.removesuffix('.')}"
+        server_step = worst.advice
+    if status == _SSH_FAILED:
+        server_step = None
+        hint = (
+            "if ssh failed because the host is rebooting, wait for the host, and make the command wait too "
+        )
+        hint += "(docs/upgrade.md has a script). Otherwise fix the command, and start any stopped server"
+    message = f"the command for {join_few(list(before))} failed with exit status {status}, {state}."
+    return node_problem("restart-failed", message, names[0], hint=hint, server_steps=server_step)
 
 
-def restart_problems(before: View, after: View, finished: Iterable[View]) -> Iterator[Problem]:
-    """Yield the reasons not to restart any more nodes, now that this one is back."""
-    name = before.name
-    if after.id != before.id:
-        message = f"{name} lost its cluster-config-file and came back as a new node with a new ID."
-        hint = f"add 'retire: [\"{before.id}\"]' to the topology and run '{REBALANCE}'; "
-        hint += "make sure that every node's data directory survives a restart"
-        yield node_problem("restarted-empty", message, name, hint=hint)
-    if after.me.slots:
-        message = f"{name} owned slots while it restarted, so any keys that it had not saved are lost."
-        hint = "before you continue, find out what else is moving slots or starting failovers"
-        yield node_problem("restarted-serving", message, name, hint=hint)
-    finished_versions = {(view.kind, view.version) for view in finished}
-    if finished_versions and (after.kind, after.version) not in finished_versions:
-        message = f"{name} restarted with {after.kind} {after.version}, unlike the nodes restarted before it."
-        hint = "install the same version on this node before you continue"
-        yield node_problem("restarted-other-version", message, name, hint=hint)
+def _start_step(names: Collection[str]) -> str:
+    if len(names) == 1:
+        return _START_STEP
+    return "start them with their data (if one exits, see its log and 'clusterboot explain restart-failed')"
 
 
-async def wait_until_back(fleet: Asker, before: View, seconds: float, report: Reporter) -> None:
-    """Wait until a server is a new process and has loaded its data.
+async def _states(fleet: Asker, before: Views) -> dict[str, Problem | None]:
+    """Return why each server is not back, or None if it is."""
 
-    Raises NodeFailed after `seconds` without progress, or if a problem cannot clear on its own.
+    async def state_of(view: View) -> Problem | None:
+        problem, _ = await _why_not_back(fleet, view)
+        if problem and problem.cause is Cause.HUNG_UP:
+            # Ask again, because the connection that closed may have been the one to the old process.
+            problem, _ = await _why_not_back(fleet, view)
+        return problem
+
+    problems = await asyncio.gather(*map(state_of, before.values()))
+    return dict(zip(before, problems, strict=True))
+
+
+def restart_problems(restarted: Views, required: Collection[str], finished: Views) -> Iterator[Problem]:
+    """Yield the reasons not to restart any more nodes, now that these are back."""
+    for name, view in restarted.items():
+        if view.me.slots:
+            message = f"{name} owned slots while it restarted, so any keys that it had not saved are lost."
+            hint = "before you continue, find out what else is moving slots or starting failovers"
+            yield node_problem("restarted-serving", message, name, hint=hint)
+    versions = {(view.kind, view.version) for view in finished.values()}
+    for name, view in restarted.only(required).items():
+        if versions and (view.kind, view.version) not in versions:
+            message = (
+                f"{name} restarted with {view.kind} {view.version}, unlike the nodes restarted before it."
+            )
+            hint = "install the same version on this node before you continue"
+            yield node_problem("restarted-other-version", message, name, hint=hint)
+        versions.add((view.kind, view.version))
+
+
+async def wait_for_group(
+    fleet: Asker,
+    before: Views,
+    required: Collection[str],
+    seconds: float,
+    report: Reporter,
+    record: Callable[[str], None],
+) -> None:
+    """Wait until the `required` servers are back and the others answer. `record` those that have restarted.
+
+    Raises NodeFailed as `wait_until_back` does.
+    """
+    restarted = []
+    # The others come last. Until a required server has restarted, their host may not even have gone down.
+    others = [name for name in before if name not in required]
+    try:
+        for name in (*required, *others):
+            if await wait_until_back(fleet, before[name], seconds, report, must_restart=name in required):
+                restarted.append(name)
+    except NodeFailed as failed:
+        states = await _states(fleet, before)
+        restarted = [name for name, problem in states.items() if problem is None]
+        missed = [name for name in required if name not in restarted]
+        if not restarted or not missed or failed.problems[0].kind is not Kind.NOT_RESTARTED:
+            raise
+        message = f"the command restarted {join_few(restarted)}, but not {join_few(missed)}."
+        hint = "make it restart all these servers, or put {host} and {port} in it to restart one at a time"
+        raise NodeFailed.of("not-restarted", message, node=missed[0], hint=hint) from None
+    finally:
+        for name in restarted:
+            record(name)
+
+
+async def wait_until_back(
+    fleet: Asker, before: View, seconds: float, report: Reporter, *, must_restart: bool = True
+) -> bool:
+    """Wait until a server is a new process and has loaded its data, and return True.
+
+    Without `must_restart`, return False as soon as the old process answers. Raises NodeFailed after `seconds`
+    without progress, or if a problem cannot clear on its own.
     """
     deadline = Deadline(seconds, bounded=False)
     reported: set[str] = set()
     while True:
         problem, loaded_bytes = await _why_not_back(fleet, before)
         if problem is None:
-            return
+            return True
+        if problem.kind is Kind.NOT_RESTARTED and not must_restart:
+            return False
         if problem.cause is Cause.LOADING:
             condition = "has loaded its data"
         elif problem.kind is Kind.NOT_RESTARTED:

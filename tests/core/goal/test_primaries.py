@@ -14,7 +14,7 @@ from clusterboot.core.goal.adopt import adopt_cluster
 from clusterboot.core.nodes.views import Views
 from clusterboot.core.plan.placement import declared_role, place_nodes
 from clusterboot.core.plan.steps import Detach, Failover, MoveSlots, detach_step
-from clusterboot.resize.roll.restart_order import with_emptied_primary
+from clusterboot.resize.roll.layouts import with_emptied_primary
 from tests.core.goal.live_clusters import (
     REFUSALS,
     P,

@@ -29,7 +29,7 @@ from clusterboot.core.safety.preflight import (
     stale_slot_warnings,
 )
 from clusterboot.errors import Exit, Kind, not_ready, refusal
-from clusterboot.resize.roll import restart_order
+from clusterboot.resize.roll.refusals import restart_refusals
 from clusterboot.topology import Topology
 from clusterboot.topology.model import RetireEntry
 from tests.harness.problem_cases import codes_of, sections, shown
@@ -274,10 +274,9 @@ def test_primaries_that_could_not_replicate_their_replicas_are_a_warning_before_
     views = Views({name: replace(view, config=views[name].config) for name, view in world.views().items()})
     assert warned(views, primary_by_replica(views)) == sections("preflight.txt")["no masterauth on primaries"]
     steps = [Failover("d", "a"), Restart("a")]
-    assert [
-        (problem.code, problem.node, problem.peer)
-        for problem in restart_order.restart_refusals(steps, views, {})
-    ] == [("masterauth-missing", "a", "d")]
+    assert [(problem.code, problem.node, problem.peer) for problem in restart_refusals(steps, views, {})] == [
+        ("masterauth-missing", "a", "d")
+    ]
     views |= {name: config(views[name], requirepass="set", masterauth="set") for name in "bc"}
     views["d"] = config(views["d"], requirepass="set", masterauth="set", masteruser="replication")
     assert (

@@ -70,7 +70,9 @@ async def test_a_restarted_replica_rejects_reads_only_while_roll_waits(
 
     monkeypatch.setattr(role_changes, "_sync_state", stalled)
     _, views = await new_boost(fleet)
-    await role_changes.wait_for_resync(fleet, replace(views["A"], databases={0: 1}), views)
+    await role_changes.wait_for_resync(
+        fleet, [replace(views["A"], databases={0: 1})], views, lambda event: None
+    )
     assert {*seen[1:]} == {"A"}
     assert fleet.nodes["A"].config == OWN
     assert now() - start < 12

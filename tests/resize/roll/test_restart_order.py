@@ -7,13 +7,13 @@ from dataclasses import replace
 import pytest
 
 from clusterboot.core.nodes.views import Views
+from clusterboot.resize.roll.layouts import with_emptied_primary
+from clusterboot.resize.roll.refusals import restart_refusals
 from clusterboot.resize.roll.restart_order import (
     describe_step,
     plan_restarts,
-    restart_refusals,
     restarted_nodes,
     upgrade_note,
-    with_emptied_primary,
 )
 from tests.models.world import Server, World, slots, topology
 

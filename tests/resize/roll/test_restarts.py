@@ -12,6 +12,7 @@ from clusterboot.core.goal.adopt import adopt_cluster
 from clusterboot.core.nodes import borrowed
 from clusterboot.core.plan.steps import Failover
 from clusterboot.errors import NodeFailed
+from clusterboot.events import Note
 from clusterboot.resize.roll.restart_log import RestartLog
 from clusterboot.resize.roll.restart_order import barred_warnings, plan_restarts
 from clusterboot.resize.roll.restarts import Setup, describe_changes, loss_warnings
@@ -52,7 +53,7 @@ def test_a_lost_password_or_rule_gets_a_warning(now, losses):
     assert [text.partition(" when")[0] for text in messages(warnings.values())] == losses
 
 
-async def restart_replicas(in_use_on):
+async def restart_replicas(in_use_on, report=lambda event: None):
     restarted = set()
 
     async def ask(name, *commands):
@@ -62,7 +63,7 @@ async def restart_replicas(in_use_on):
             return [["user default on nopass"], ["appendonly", "no"]]
         return [["user default on nopass", "user app on #a1"], ["appendonly", "yes"]]
 
-    log, views = RestartLog(SimpleNamespace(ask=ask), lambda event: None), six()
+    log, views = RestartLog(SimpleNamespace(ask=ask), report), six()
     for name in "de":
         setup = await log.before(views[name])
         restarted.add(name)
@@ -75,6 +76,16 @@ async def restart_replicas(in_use_on):
 async def test_losing_a_user_that_is_in_use_anywhere_stops_the_roll(in_use_on):
     with pytest.raises(NodeFailed, match="since its restart, d lacks the user app, which clients are using"):
         await restart_replicas(in_use_on)
+
+
+async def test_equal_changes_are_listed_once():
+    events = []
+    await restart_replicas("", events.append)
+    assert [event.text for event in events if isinstance(event, Note)] == [
+        "changed on d: user app: gone",
+        "changed on d: appendonly: yes → no",
+        "e has the same changes as d",
+    ]
 
 
 async def test_other_losses_get_one_warning_each():

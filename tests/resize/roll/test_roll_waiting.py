@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from dataclasses import replace
 from types import SimpleNamespace
 from unittest.mock import AsyncMock, MagicMock, Mock
 
@@ -10,14 +11,15 @@ import pytest
 
 from clusterboot.cli.commands import roll as command
 from clusterboot.core.nodes.parsing import parse_nodes
-from clusterboot.core.nodes.views import View
-from clusterboot.core.plan.steps import Restart
+from clusterboot.core.nodes.views import View, Views
+from clusterboot.core.plan.steps import Failover, Restart
 from clusterboot.core.results import RollResult
 from clusterboot.errors import Exit, Interrupted, NodeFailed, Problem, UsageError
 from clusterboot.events import Event, Note
 from clusterboot.render.words import format_advice
-from clusterboot.resize.roll import roll
-from clusterboot.resize.roll.restarted_node import failed_command_problem, wait_until_back
+from clusterboot.resize.roll import failovers, restart_group
+from clusterboot.resize.roll.restarted_node import failed_command_problem, wait_for_group, wait_until_back
+from clusterboot.wire.ask import now
 from clusterboot.wire.replies import Command, Reply
 from tests.models import virtual_clock
 from tests.models.world import topology
@@ -88,7 +90,7 @@ def test_a_failed_command_says_what_became_of_the_node(replies: list[str], state
             return [reply]
         raise NodeFailed.of(reply, "It fails.")
 
-    problem = virtual_clock.run(failed_command_problem(SimpleNamespace(ask=ask), BEFORE, 7))
+    problem = virtual_clock.run(failed_command_problem(SimpleNamespace(ask=ask), Views(a=BEFORE), 7))
     assert problem.message == f"the command for a failed with exit status 7, {state}."
     assert problem.advice.startswith("1. start it") == ("restarted" not in state)
 
@@ -105,26 +107,53 @@ def test_a_wrong_placeholder_is_named(words: str, hint: str) -> None:
 
 def test_the_commands_own_braces_are_kept() -> None:
     own = "${PORT} -I{PORT} { name } {print} {{.Name}} {{Name}} {}"
-    assert (
-        command._restart_commands(["echo", "{name}", own], (), topology("a", "b"))["a"] == f"echo a '{own}'"
-    )
+    assert command._restart_commands(["echo", "{name}", own], (), topology("a", "b")).argv_by_name["a"] == [
+        "echo",
+        "a",
+        own,
+    ]
 
 
 def test_the_cluster_must_still_be_ready_after_the_wait_for_clients(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(roll, "wait_until_unused", AsyncMock(return_value=True))
-    monkeypatch.setattr(roll, "_up", AsyncMock(side_effect=NodeFailed.of("connection-lost", "It fails.")))
-    monkeypatch.setattr(roll, "_current_views", AsyncMock())
-    monkeypatch.setattr(roll, "_wait_for_aofs", AsyncMock())
+    monkeypatch.setattr(restart_group, "wait_until_unused", AsyncMock(return_value=True))
+    monkeypatch.setattr(
+        restart_group, "run_up", AsyncMock(side_effect=NodeFailed.of("connection-lost", "It fails."))
+    )
+    monkeypatch.setattr(restart_group, "current_views", AsyncMock())
+    monkeypatch.setattr(restart_group, "_wait_for_aofs", AsyncMock())
     with pytest.raises(NodeFailed):
-        virtual_clock.run(roll._drain(Mock(), Restart("a"), MagicMock(), {"a": {}}))
+        virtual_clock.run(restart_group.drain(Mock(), Restart("a"), MagicMock(), {"a": {}}))
 
 
-def test_a_node_counts_as_restarted_as_soon_as_it_is_back(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(roll, "_restart", AsyncMock())
-    monkeypatch.setattr(roll, "look_at", AsyncMock(side_effect=Interrupted()))
-    steps: list[Restart] = []
+GROUP = Views(a=BEFORE, b=replace(BEFORE, name="b"))
+
+
+async def test_a_node_counts_as_restarted_as_soon_as_it_is_back() -> None:
+    fleet = SimpleNamespace(ask=AsyncMock(side_effect=[["run_id:new"], Interrupted()]))
+    restarted = []
     with pytest.raises(Interrupted):
-        virtual_clock.run(
-            roll._run_restart(Mock(), Restart("a"), {"a": BEFORE}, (), AsyncMock(), steps.append)
-        )
-    assert steps == [Restart("a")]
+        await wait_for_group(fleet, GROUP, ["a", "b"], 60, Mock(), restarted.append)
+    assert restarted == ["a"]
+
+
+async def test_a_reboot_that_ends_ssh_is_not_answered_with_starting_the_servers() -> None:
+    fleet = SimpleNamespace(ask=AsyncMock(side_effect=NodeFailed.of("connect-timeout", "It fails.")))
+    problem = await failed_command_problem(fleet, GROUP, 255)
+    assert (
+        problem.message == "the command for a and b failed with exit status 255, and the nodes do not answer."
+    )
+    assert problem.advice.startswith("if ssh failed because the host is rebooting, wait")
+
+
+@pytest.mark.parametrize(("info", "pause"), [({}, 30), ({"valkey_version": "8.1.1"}, 0)])
+async def test_a_primary_is_replaced_again_only_once_the_others_would_vote(monkeypatch, info, pause) -> None:
+    times = []
+    monkeypatch.setattr(failovers, "fail_over", AsyncMock(side_effect=lambda *_, **__: times.append(now())))
+    monkeypatch.setattr(failovers, "Saver", lambda *_: AsyncMock())
+    monkeypatch.setattr(failovers, "check_users", AsyncMock())
+    monkeypatch.setattr(failovers, "read_usage", AsyncMock(return_value={}))
+    views = Views({name: replace(view, info=info) for name, view in GROUP.items()})
+    run = failovers.Failovers(Mock(), Mock())
+    for step in (Failover("b", "a"), Failover("a", "b"), Failover("b", "a")):
+        await run.run(step, views)
+    assert [round(time - times[0]) for time in times] == [0, 0, pause]

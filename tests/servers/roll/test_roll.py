@@ -193,6 +193,7 @@ def test_a_node_that_does_not_return_stops_roll_and_the_next_run(start: Start) -
         unit.restart = lambda index: None
         idle = run("roll", file, "--timeout", "5", "-o", "json", *unit.command, exit=5)
         assert idle.codes() == ["not-restarted"]
+        four.configure({"save": "3600 1"})
         unit.restart = four.servers.wipe
         empty = run("roll", file, "-o", "json", *unit.command, exit=5)
         assert empty.codes() == ["restarted-empty"]

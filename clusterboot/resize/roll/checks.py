@@ -1,0 +1,78 @@
+"""The checks of `roll` before its first change, and before each step."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+
+from clusterboot.core.control.lock import find_other_run
+from clusterboot.core.nodes.views import Views
+from clusterboot.core.observe.look import look_at
+from clusterboot.core.plan.steps import Failover, Restart
+from clusterboot.errors import Exit, NodeFailed, Refused, raise_problems
+from clusterboot.events import Warn
+from clusterboot.resize.handover import check_users
+from clusterboot.resize.roll.layouts import with_emptied_primary
+from clusterboot.resize.roll.refusals import nodes_conf_refusals, required_replicas, restart_refusals
+from clusterboot.resize.roll.request import RollRequest
+from clusterboot.resize.roll.restart_order import Step
+from clusterboot.resize.roll.up_runs import run_up
+from clusterboot.wire.ask import now
+from clusterboot.wire.permissions import missing_permissions
+
+# Max seconds for the look that only checks whether another run is active.
+_QUICK_LOOK_SECONDS = 2.0
+
+
+async def refuse_other_run(request: RollRequest) -> None:
+    """Raise Refused if another run is active.
+
+    This check comes first. Otherwise the other run's open slots, or a node that it has stopped, would be
+    reported as the problem.
+    """
+    look = await look_at(request.fleet, request.topology.names, until=now() + _QUICK_LOOK_SECONDS)
+    # Ignore a node that fails here. The next look reports the node, and a real run must still take the lock.
+    with suppress(NodeFailed):
+        other_run = await find_other_run(request.fleet, look.views)
+        if other_run:
+            raise Refused(other_run)
+
+
+async def check_plan(request: RollRequest, steps: Sequence[Step], views: Views, warn: Warn) -> None:
+    """Raise an error if anything forbids `steps`. Changes nothing."""
+    problems = list(restart_refusals(steps, views, required_replicas(views), request.topology.nodes))
+    if not request.ephemeral_disks:
+        problems += nodes_conf_refusals(steps, views)
+    failovers = ((step.node, ("CLUSTER", "FAILOVER")) for step in steps if isinstance(step, Failover))
+    # INFO is needed to tell a restarted process from the old one.
+    infos = ((name, ("INFO",)) for name in views)
+    problems += await missing_permissions(request.fleet, failovers, infos)
+    raise_problems(problems)
+    # If a replica restarts before it takes over, do not check its users yet. The restart may change them.
+    restarted = set()
+    checkable_steps = []
+    for step in steps:
+        if isinstance(step, Restart):
+            restarted.add(step.node)
+        elif step.node not in restarted:
+            checkable_steps.append(step)
+    await check_users(request.fleet, request.topology, views, checkable_steps, warn, acted=False)
+    emptied = [step.node for step in steps if isinstance(step, Restart) and step.emptied]
+    if emptied:
+        # A dry run of emptying the first such primary raises any refusal now, before the first restart.
+        topology = with_emptied_primary(request.topology, views, emptied[0])
+        await run_up(request, topology, rebalance=True, dry_run=True)
+
+
+def check_next_steps(request: RollRequest, steps: Sequence[Step], views: Views) -> None:
+    """Raise NodeFailed if the steps up to the next restart have become unsafe during the run.
+
+    While a host is down, a spare replica may migrate to another shard. A restart may also change settings.
+    """
+    upcoming = []
+    for step in steps:
+        upcoming.append(step)
+        if isinstance(step, Restart):
+            break
+    refusals = restart_refusals(upcoming, views, required_replicas(views), request.topology.nodes)
+    raise_problems(problem._replace(exit=Exit.NODE) for problem in refusals)

@@ -1,0 +1,112 @@
+"""Chooses each shard's primary so that the primaries are spread over zones and hosts. Pure.
+
+A replica is elected by a majority of the primaries. So if a zone or a host with half of them fails, no
+replica takes over.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, deque
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from typing import NamedTuple
+
+from clusterboot.core.nodes.views import group_pairs
+from clusterboot.topology import Node
+
+# The node that will serve each shard. A shard is named after its current primary.
+Choice = Mapping[str, Node]
+# The nodes that may serve each shard, the preferred one first. A shard that is missing keeps its primary.
+Candidates = Mapping[str, Sequence[Node]]
+
+
+class _Site(NamedTuple):
+    zone: str
+    host: str
+
+
+def _site_of(node: Node) -> _Site:
+    return _Site(zone=node.zone or node.host, host=node.host)  # a host without a zone fails alone
+
+
+class Spread(NamedTuple):
+    """The number of primaries in each zone and on each host, highest first."""
+
+    zones: list[int]
+    hosts: list[int]
+
+    def is_as_good_as(self, other: Spread) -> bool:
+        """Whether its fullest zones and hosts have no more primaries than those of `other`."""
+        return self.zones <= other.zones and self.hosts <= other.hosts
+
+    @property
+    def risks_majority(self) -> bool:
+        """Whether the loss of one zone or host would leave too few primaries for an election."""
+        fullest = max(self.zones + self.hosts, default=0)
+        return 2 * fullest >= sum(self.hosts)
+
+
+def spread_of(primaries: Collection[Node]) -> Spread:
+    """Return how these primaries are spread."""
+    per_zone, per_host = _count(primaries)
+    return Spread(
+        zones=sorted(per_zone.values(), reverse=True), hosts=sorted(per_host.values(), reverse=True)
+    )
+
+
+def _count(primaries: Collection[Node]) -> tuple[Counter[str], Counter[str]]:
+    sites = [_site_of(node) for node in primaries]
+    return Counter(site.zone for site in sites), Counter(site.host for site in sites)
+
+
+def spread_out(choice: Choice, candidates: Candidates, enough: Spread | None = None) -> Choice:
+    """Return `choice`, improved until its spread is as good as `enough`, or as good as possible."""
+    while enough is None or not spread_of(choice.values()).is_as_good_as(enough):
+        changes = _best_changes(choice, candidates)
+        if not changes:
+            break
+        choice = {**choice, **changes}
+    return choice
+
+
+def _best_changes(choice: Choice, candidates: Candidates) -> Choice:
+    """Return the changes that take one primary from a full site to an emptier one, if there are any."""
+    per_zone, per_host = _count(choice.values())
+    shards_by_site = group_pairs((_site_of(choice[shard]), shard) for shard in candidates)
+    best: Choice = {}
+    best_rank = (0, 0, 0)
+    for source in shards_by_site:
+        for target, changes in _routes_from(source, shards_by_site, candidates):
+            zone_gain = _gain(per_zone, source.zone, target.zone)
+            host_gain = _gain(per_host, source.host, target.host)
+            rank = (zone_gain, host_gain, -len(changes))
+            if rank > best_rank:
+                best = changes
+                best_rank = rank
+    return best
+
+
+def _gain(counts: Counter[str], source: str, target: str) -> int:
+    """Return a positive number if moving a primary evens out the counts, and 0 if it makes no difference."""
+    if source == target:
+        return 0
+    return counts[source] - (counts[target] + 1)
+
+
+def _routes_from(
+    source: _Site, shards_by_site: Mapping[_Site, Sequence[str]], candidates: Candidates
+) -> Iterator[tuple[_Site, Choice]]:
+    """Yield each site to which `source` can pass a primary, with the fewest changes that do so.
+
+    The two may have no shard in common. Then each site between them takes one primary and gives up another.
+    """
+    changes_by_site: dict[_Site, Choice] = {source: {}}
+    pending = deque([source])
+    while pending:
+        site = pending.popleft()
+        for shard in shards_by_site.get(site, ()):
+            for node in candidates[shard]:
+                target = _site_of(node)
+                if target not in changes_by_site:
+                    changes_by_site[target] = {**changes_by_site[site], shard: node}
+                    pending.append(target)
+                    yield target, changes_by_site[target]

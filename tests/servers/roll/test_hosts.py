@@ -1,0 +1,182 @@
+"""`roll` with servers that restart together, that lose their files, or that cannot start a second time."""
+
+from __future__ import annotations
+
+import re
+import shlex
+import subprocess
+
+import pytest
+
+from tests.harness.cli import ROOT
+from tests.harness.servers import AOF, binary
+from tests.servers.disks import QUICK
+from tests.servers.pool import problems, run
+from tests.servers.roll.service_manager import Unit
+from tests.servers.trio import fill
+
+JSON = ("-o", "json")
+KEYS = 50
+
+
+def three_zones(start):
+    """Return six nodes, their file, and a unit whose command gets a zone: a and b, c and d, or e and f."""
+    six = start(6, node_timeout=2000, extra=QUICK)
+    zones = [str(six.ports[index]) for index in (0, 0, 2, 2, 4, 4)]  # the unit takes a port
+    file = six.file(nodes=six.entries(zone=zones), replicas=1)
+    six.ready_up(file)
+    assert primaries(six) == [0, 2, 4]
+    fill(six, 0, range(10), KEYS)
+    unit = Unit(six)
+    unit.command = tuple(word.replace("{port}", "{zone}") for word in unit.command)
+    return six, file, unit
+
+
+def primaries(nodes):
+    return [index for index in range(nodes.count) if nodes.ok(index, "ROLE")[0] == "master"]
+
+
+def resume_words(failed):
+    return shlex.split(problems(failed)[0]["hint"].splitlines()[-1])[1:]
+
+
+@pytest.mark.parametrize("restarting", ["ab", "b"])
+def test_the_neighbor_of_a_named_node_gives_up_its_slots_but_need_not_restart(start, restarting):
+    six, file, unit = three_zones(start)
+
+    def restart(_):
+        assert 0 not in primaries(six)
+        for name in restarting:
+            six.servers.restart("ab".index(name))
+
+    unit.restart = restart
+    with unit.working():
+        result = run("roll", file, "--node", "b", *JSON, *unit.command).json()
+    groups = {step["node"]: step["group"] for step in result["steps"] if step["kind"] == "restart"}
+    assert groups == {name: ["a", "b"] for name in restarting}
+    assert sorted([*groups, *result["left"]]) == [*"abcdef"]
+    assert (primaries(six), six.ok(0, "DBSIZE")) == ([0, 2, 4], KEYS)
+
+
+def test_a_command_that_misses_a_node_stops_the_run_and_status_points_to_roll(start):
+    six, file, unit = three_zones(start)
+    plan = run("roll", file, "--dry-run", *unit.command).out
+    assert sorted(re.findall(r"\d\. restart (.*)", plan)) == ["a and b", "c and d", "e and f"]
+    with unit.working():
+        failed = run("roll", file, "--timeout", "8", *JSON, *unit.command, exit=5)
+        assert [error["message"] for error in problems(failed)] == ["the command restarted a, but not b."]
+        [warning] = problems(run("status", file, "--wait", "60", *JSON), "warnings", "majority-at-risk")
+        assert warning["hint"].startswith("if 'clusterboot roll' was interrupted")
+        unit.restart = lambda first: [six.servers.restart(index) for index in (first, first + 1)]
+        words = resume_words(failed)
+        words[words.index("8")] = "60"
+        resumed = run(*words)
+    assert re.findall(r"\(\d of \d\)", resumed.err) == ["(1 of 3)", "(2 of 3)", "(3 of 3)"]
+    assert [index // 2 for index in primaries(six)] == [0, 1, 2]
+    assert sum(six.ok(index, "DBSIZE") for index in range(6)) == 2 * KEYS
+
+
+def one_shard(start, *options, kind="redis70"):
+    two = start(2, kind=kind, node_timeout=2000, extra=(*QUICK, *options))
+    file = two.file(nodes=two.entries(slots=("0-16383", None), replica_of=(None, "a")))
+    two.ready_up(file)
+    fill(two, 0, range(10), KEYS)
+    two.wait_replicated(0)
+    unit = Unit(two)
+    unit.restart = two.servers.wipe
+    return two, file, unit
+
+
+def assert_complete(two):
+    assert two.why_not_ready() is None
+    assert [two.ok(index, "DBSIZE") for index in range(2)] == [KEYS, KEYS]
+
+
+@pytest.mark.about("forming")
+def test_nodes_without_a_volume_rejoin_and_the_lock_holds_throughout(start, server_kind):
+    two, file, unit = one_shard(start, kind=server_kind)
+
+    def wipe(index):
+        assert run("roll", file, *JSON, *unit.command, exit=3).codes() == ["rebalance-running"]
+        two.servers.wipe(index)
+
+    unit.restart = wipe
+    with unit.working():
+        run("roll", file, *unit.command)
+    assert len(unit.restarted) == 2
+    assert_complete(two)
+
+
+@pytest.mark.parametrize("remedy", ["mount", "option", "retire"])
+def test_a_node_that_had_an_aof_stops_the_run_and_each_remedy_works(start, remedy):
+    two, file, unit = one_shard(start, *AOF)
+    home = two.servers.home(1)
+
+    def restart_without_disk(index):
+        two.servers.crash(index)
+        home.rename(home.with_suffix(".disk"))
+        two.servers.restart(index)
+
+    unit.restart = restart_without_disk
+    with unit.working():
+        failed = run("roll", file, *JSON, *unit.command, exit=5)
+        words = resume_words(failed)
+        assert failed.named() == run(*words, exit=5).named() == [("restarted-empty", "b", None)]
+        assert two.servers.changing(1) == []
+        unit.restart = two.servers.restart
+        if remedy == "mount":
+            two.servers.crash(1)
+            home.rename(home.with_suffix(".empty"))
+            home.with_suffix(".disk").rename(home)
+            two.servers.restart(1)
+        elif remedy == "option":
+            words.insert(words.index("--"), "--ephemeral-disks")
+            unit.restart = two.servers.wipe
+        else:
+            file.write_text(file.read_text() + re.search(r"'(retire: .*?)'", problems(failed)[0]["hint"])[1])
+            run("up", file, "--rebalance")
+        run(*words)
+    assert len(unit.restarted) == 2
+    assert_complete(two)
+
+
+def test_a_node_with_a_new_id_and_keys_is_left_alone(start):
+    two, file, unit = one_shard(start)
+
+    def lose_nodes_conf(index):
+        two.ok(index, "SAVE")
+        two.servers.kill(index)
+        (two.servers.home(index) / "nodes.conf").unlink()
+        two.servers.restart(index)
+
+    unit.restart = lose_nodes_conf
+    with unit.working():
+        failed = run("roll", file, "--ephemeral-disks", *JSON, *unit.command, exit=5)
+        run(*resume_words(failed), exit=3)
+    assert failed.codes() == ["restarted-empty"]
+    assert (two.servers.changing(1), two.ok(1, "DBSIZE")) == ([], KEYS)
+
+
+@pytest.mark.parametrize("newer", ["valkey80", pytest.param("redis74", marks=pytest.mark.soak)])
+def test_a_half_upgraded_cluster_is_finished_before_a_second_restart(start, require, newer):
+    four = start(4, kind="redis70", node_timeout=2000, extra=QUICK)
+    file = four.file(replicas=1)
+    four.ready_up(file)
+    four.servers.binary = binary(require(newer))
+    unit = Unit(four)
+    first, second = (("--node", name) for name in four.addresses[2:])
+    with unit.working():
+        run("roll", file, *first, *second, *unit.command)
+        assert run("roll", file, *first, *JSON, *unit.command, exit=3).codes() == ["cannot-restart"]
+        [warning] = problems(run("status", file, *JSON), "warnings", "failover-not-followed")
+        assert "with 'clusterboot roll'" in warning["hint"]
+
+        # The documented repair starts such a node.
+        four.servers.kill(2)
+        repair = re.search(r"`(sed .*shard-id.*?)`", (ROOT / "clusterboot/explain.md").read_text())[1]
+        subprocess.run(shlex.split(repair), cwd=four.servers.home(2), check=True)
+        four.servers.restart(2)
+
+        run("roll", file, *unit.command)
+        run("roll", file, *first, "--dry-run", *unit.command)
+    assert sorted(unit.restarted) == sorted(four.addresses)
