@@ -5,6 +5,7 @@ from __future__ import annotations
 import codecs
 import os
 import shutil
+import sys
 from collections.abc import Iterable
 from pathlib import Path
 
@@ -40,14 +41,16 @@ def _check_first_line(path: str) -> None:
     if first_line.endswith(b"\r"):
         raise usage_error(f"the script {path} has Windows line endings.", "save it with Unix line endings")
     interpreter_line, _, _ = first_line.removeprefix(b"#!").partition(b"\0")  # where the system stops reading
-    if not _interpreter_exists(os.fsdecode(interpreter_line).split()):
-        raise usage_error(f"the interpreter of the script {path} does not exist.", "correct its first line")
+    _check_interpreter(path, os.fsdecode(interpreter_line).split())
 
 
-def _interpreter_exists(argv: list[str]) -> bool:
-    if not argv or not os.access(argv[0], os.X_OK):
-        return False
+def _check_interpreter(path: str, argv: list[str]) -> None:
+    exists = bool(argv) and os.access(argv[0], os.X_OK)
     match argv:
-        case ["/usr/bin/env" | "/bin/env", name] if not name.startswith("-"):
-            return shutil.which(name) is not None
-    return True
+        case ["/usr/bin/env" | "/bin/env", name, *options] if not name.startswith("-"):
+            if options and sys.platform == "linux":  # where env gets the rest of the line as one word
+                message = f"the script {path} passes options through env, which Linux does not support."
+                raise usage_error(message, "write 'env -S' instead of 'env' in its first line")
+            exists = exists and shutil.which(name) is not None
+    if not exists:
+        raise usage_error(f"the interpreter of the script {path} does not exist.", "correct its first line")

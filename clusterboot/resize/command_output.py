@@ -10,10 +10,8 @@ import os
 import stat
 import subprocess
 import sys
-import termios
-import tty
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from typing import NamedTuple
 
 _STDERR = 2
@@ -21,13 +19,12 @@ _STDERR = 2
 # separate process because the command may outlive clusterboot.
 _RELAY_SCRIPT = """
 import contextlib, os, select
-with contextlib.suppress(OSError):  # a pseudo-terminal ends with an error
-    while data := os.read(0, 65536):
-        with contextlib.suppress(OSError):
-            while data:
-                select.select([], [2], [])  # another program may have made it non-blocking
-                written = os.write(2, data)
-                data = data[written:]
+while data := os.read(0, 65536):
+    with contextlib.suppress(OSError):
+        while data:
+            select.select([], [2], [])  # another program may have made it non-blocking
+            written = os.write(2, data)
+            data = data[written:]
 """
 
 
@@ -44,7 +41,8 @@ def command_output() -> Iterator[Output]:
     if not _can_stderr_disappear():
         yield Output(_STDERR, relay=None)
         return
-    reader, writer = _open_channel()
+    # On a pseudo-terminal, the command could start a pager, which would wait forever for a key.
+    reader, writer = os.pipe()
     try:
         relay = subprocess.Popen(
             [sys.executable, "-I", "-S", "-c", _RELAY_SCRIPT], stdin=reader, stdout=subprocess.DEVNULL
@@ -58,14 +56,3 @@ def command_output() -> Iterator[Output]:
 def _can_stderr_disappear() -> bool:
     mode = os.fstat(_STDERR).st_mode
     return stat.S_ISFIFO(mode) or stat.S_ISSOCK(mode) or os.isatty(_STDERR)
-
-
-def _open_channel() -> tuple[int, int]:
-    """Return the reading and the writing end. On a terminal, the command also gets one, for its colors."""
-    with suppress(OSError, termios.error):  # stderr is not a terminal, or the system has no more of them
-        size = termios.tcgetwinsize(_STDERR)
-        reader, writer = os.openpty()
-        tty.setraw(writer)  # the real terminal converts the line endings
-        termios.tcsetwinsize(writer, size)
-        return reader, writer
-    return os.pipe()

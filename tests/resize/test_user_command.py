@@ -26,13 +26,13 @@ def start_command(script, stderr):
 
 
 @pytest.mark.parametrize(
-    ("open_output", "number", "kind"),
-    [(os.pipe, signal.SIGINT, b"pipe"), (os.openpty, signal.SIGHUP, b"terminal")],
+    ("open_output", "number"),
+    [(os.pipe, signal.SIGINT), (os.openpty, signal.SIGHUP)],
 )
-def test_a_command_finishes_after_its_output_has_gone(open_output, number, kind):
+def test_a_command_finishes_after_its_output_has_gone(open_output, number):
     os.mkfifo("go")
     reader, writer = open_output()
-    script = "test -t 1 && echo terminal || echo pipe; cat go; seq 100000; echo more >&2; touch finished"
+    script = "echo first; cat go; seq 100000; echo more >&2; touch finished"
     with start_command(script, writer) as process:
         os.close(writer)
         first_line = os.read(reader, 100)
@@ -40,7 +40,7 @@ def test_a_command_finishes_after_its_output_has_gone(open_output, number, kind)
         os.killpg(process.pid, number)
         Path("go").write_text("go\n")
     wait_until(Path("finished").exists, "the command has finished", 30)
-    assert first_line.strip() == kind
+    assert first_line.strip() == b"first"
 
 
 def test_all_output_arrives_and_a_started_server_is_not_waited_for():
@@ -57,6 +57,12 @@ def test_all_output_arrives_and_a_started_server_is_not_waited_for():
         ("roll", b"true\n", "does not name its interpreter"),
         ("roll --dry-run", b"#!/bin/sh\r\ntrue\r\n", "has Windows line endings"),
         ("roll", b"#!/usr/bin/env no-such-shell\n", "does not exist"),
+        pytest.param(
+            "roll",
+            b"#!/usr/bin/env sh -e\n",
+            "passes options",
+            marks=pytest.mark.skipif(sys.platform != "linux", reason="other systems split that line"),
+        ),
         ("roll", "#!/bin/sh\n".encode("utf-16"), "byte order mark"),
         ("up --rebalance", "#!/bin/sh\n".encode("utf-8-sig"), "byte order mark"),
         ("up --rebalance --dry-run", b"#!/no/sh\0\n", "does not exist"),
