@@ -57,20 +57,21 @@ def _other_changes(forecast: Forecast) -> Iterator[str]:
     replaced_count = min(len(removed), len(added))
     if replaced_count:
         yield f"{count_of(replaced_count, 'node is', 'nodes are')} replaced"
-    # A primary's successor is the replica that takes over from it.
-    successor_by_primary = {
-        step.peer: step.node for step in forecast.steps if isinstance(step, Failover | TakeOver)
-    }
-    if successor_by_primary:
-        yield f"{count_of(len(successor_by_primary), 'replica takes', 'replicas take')} over"
+    failovers = [step for step in forecast.steps if isinstance(step, Failover | TakeOver)]
+    successors = {step.node for step in failovers}
+    if successors:
+        yield f"{count_of(len(successors), 'replica takes', 'replicas take')} over"
     moved_replicas = 0
     for name in before.keys() & after.keys():
         old_primary = before[name].primary
         new_primary = after[name].primary
         if not old_primary or not new_primary:
             continue  # it is a primary before or after the run
-        # A replica that follows its primary's successor stays in its shard.
-        shard_primary = successor_by_primary.get(old_primary, old_primary)
+        # A replica that follows its primary's successors stays in its shard.
+        shard_primary = old_primary
+        for step in failovers:
+            if step.peer == shard_primary:
+                shard_primary = step.node
         if new_primary != shard_primary:
             moved_replicas += 1
     if moved_replicas:

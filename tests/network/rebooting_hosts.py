@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shutil
 import time
 from contextlib import contextmanager, suppress
@@ -82,7 +83,8 @@ class RebootingHosts(Hosts):
         observer = (indexes[-1] + 1) % len(self)
 
         def is_flagged():
-            return self.call(observer, "CLUSTER", "NODES").count(",fail ") >= len(indexes)
+            flags = re.findall(",fail[ ,]", self.call(observer, "CLUSTER", "NODES"))
+            return len(flags) >= len(indexes)
 
         wait_until(is_flagged, "the cluster has flagged the host's nodes", 60)
         self.mend(host)

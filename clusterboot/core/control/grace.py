@@ -28,10 +28,14 @@ def on_early_exit(add_outcome: Callable[[ClusterbootError], None]) -> Iterator[N
         raise error from raised.__cause__
 
 
+async def _same_error(error: BaseException) -> BaseException:
+    return error
+
+
 @asynccontextmanager
 async def revert_on_failure(
     boost: Boost,
-    explain_error: Callable[[BaseException], Awaitable[BaseException]],
+    explain_error: Callable[[BaseException], Awaitable[BaseException]] = _same_error,
     adopt_lowered: Callable[[], Awaitable[None]] | None = None,
 ) -> AsyncIterator[None]:
     """If the block fails or is canceled, spend up to GRACE_SECONDS on reverting the settings in `boost`.

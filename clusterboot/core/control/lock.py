@@ -19,7 +19,7 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import AsyncIterator, Collection, Mapping, Sequence
+from collections.abc import AsyncIterator, Collection, Sequence
 from contextlib import asynccontextmanager, suppress
 from typing import Literal, NamedTuple
 
@@ -28,9 +28,9 @@ from clusterboot.base.wording import join_words
 from clusterboot.core.nodes.views import Views, to_int
 from clusterboot.errors import NodeFailed, Problem, Refused, refusal, warning
 from clusterboot.events import Warn
-from clusterboot.wire.ask import Asker, as_text, ask_or_raise
+from clusterboot.wire.ask import Asker, as_text, ask_all, ask_or_raise
 from clusterboot.wire.open_files import raise_nofile_limit
-from clusterboot.wire.replies import Command, FilteredCommand
+from clusterboot.wire.replies import Command, FilteredCommand, parse_config
 
 # How many nodes carry the lock. They are called arbiters, and are the members with the lowest IDs. A single
 # arbiter would not be enough, because it may restart or leave the cluster during the run.
@@ -44,6 +44,7 @@ _RETRY_SECONDS = 0.1
 _KEEP_ALIVE_SECONDS = 0.5
 
 _PREFIX = "clusterboot"
+_CHANNEL = "clusterboot:lock"
 _LIST_RUNS = FilteredCommand(("CLIENT", "LIST"), line_filter=f" name={_PREFIX}:")
 State = Literal["wants", "moves"]
 
@@ -159,12 +160,22 @@ class Lock:
                 with suppress(NodeFailed):  # it may be restarting
                     await self._fleet.ask(node, self._setname_command("moves"))
 
-    def descriptors(self) -> list[int]:
-        """Return the file descriptors of the lock's connections.
+    @asynccontextmanager
+    async def for_another_process(self) -> AsyncIterator[list[int]]:
+        """Yield file descriptors that hold the lock for as long as any process has them open.
 
-        A connection keeps its name as long as any process has the connection's descriptor open.
+        That process sends nothing, so a server with a `timeout` would close them. Such a server gets one more
+        connection, which subscribes to an unused channel, because subscribers are never closed as idle.
         """
-        return self._fleet.descriptors()
+        with self._fleet.separate_connections() as subscribers:
+
+            async def subscribe(node: str) -> None:
+                config = parse_config(*await self._fleet.ask(node, ("CONFIG", "GET", "timeout")))
+                if config.get("timeout") != "0":
+                    await subscribers.ask(node, self._setname_command("moves"), ("SUBSCRIBE", _CHANNEL))
+
+            await ask_all(self.nodes, subscribe)  # a node that is away cannot hold the lock anyway
+            yield self._fleet.descriptors() + subscribers.descriptors()
 
     async def keep_alive(self, node: str) -> None:
         """Keep the name on a node until canceled. Raises Refused if another run has become active."""
@@ -216,13 +227,12 @@ class Lock:
 
         That run is usually connected to all arbiters, so the refusal lists every connection that is found.
         """
-        clients = {node: rival}
+        connections = [(node, rival)]
         with suppress(NodeFailed):
-            connections = await _list_clients(self._fleet, self.nodes)
-            for arbiter, client in connections:
-                if client.token == rival.token:
-                    clients.setdefault(arbiter, client)
-        return _other_run_refusal(clients)
+            for arbiter, client in await _list_clients(self._fleet, self.nodes):
+                if client.token == rival.token and (arbiter, client.id) != (node, rival.id):
+                    connections.append((arbiter, client))
+        return _other_run_refusal(connections)
 
     async def _set_name_and_list_runs(self, node: str, state: State) -> tuple[Client, ...] | None:
         """Set the name on a node and return all runs' clients. If that is forbidden, warn and return None."""
@@ -260,7 +270,7 @@ async def cluster_lock(
     list connections, the run continues with a warning. With `on_all_nodes`, every node is an arbiter.
     """
     if on_all_nodes:
-        raise_nofile_limit(2 * len(views))
+        raise_nofile_limit(3 * len(views))  # the run's connections, the lock's, and its subscribers
     # The lock gets its own connections. A shared connection would be closed if a query on it were abandoned
     # mid-reply, and the name would be lost.
     with fleet.separate_connections() as lock_fleet:
@@ -320,8 +330,7 @@ async def _find_active_run(fleet: Asker, nodes: Sequence[str], own_token: str) -
     active_token = next((client.token for _, client in others if client.state == "moves"), None)
     if not active_token:
         return None
-    clients = {node: client for node, client in others if client.token == active_token}
-    return _other_run_refusal(clients)
+    return _other_run_refusal([(node, client) for node, client in others if client.token == active_token])
 
 
 async def _list_clients(fleet: Asker, nodes: Sequence[str]) -> list[tuple[str, Client]]:
@@ -354,10 +363,10 @@ def _arbiters(views: Views, leaving: Collection[str] = ()) -> list[str]:
     return [name for name in nodes if name in chosen]
 
 
-def _other_run_refusal(clients: Mapping[str, Client]) -> Problem:
-    """Return the refusal for another active run. `clients` maps node names to that run's connections."""
-    node, client = next(iter(clients.items()))  # the message describes only the first connection
-    kill_commands = [f"'CLIENT KILL ID {rival.id}' on {arbiter}" for arbiter, rival in clients.items()]
+def _other_run_refusal(connections: Sequence[tuple[str, Client]]) -> Problem:
+    """Return the refusal for another active run, given its connections with the names of their nodes."""
+    node, client = connections[0]  # the message describes only the first connection
+    kill_commands = [f"'CLIENT KILL ID {rival.id}' on {arbiter}" for arbiter, rival in connections]
     kill_phrase = join_words(kill_commands)
     origin = f"from {client.address} (connected to {node} for {client.age} s, idle for {client.idle} s)"
     message = f"another 'clusterboot up --rebalance' or 'roll' is running {origin}."

@@ -200,7 +200,7 @@ def role_warnings(
             hint = f"run CLUSTER FAILOVER on {name} to swap the roles back"
             if not majority_warnings:
                 hint += " (optional)"
-            elif by_command:
+            if by_command:
                 hint = _after_roll_hint(hint)
             yield _failover_warning(fact, name, peer=primary, hint=hint)
     yield from majority_warnings
@@ -208,7 +208,8 @@ def role_warnings(
 
 def _after_roll_hint(failover_hint: str) -> str:
     # A manual failover could put a primary back on a host that is about to reboot.
-    return f"if 'clusterboot roll' was interrupted, continue it with --since. Otherwise {failover_hint}"
+    resume = "if 'clusterboot roll' was interrupted, run the command with --since that it printed"
+    return f"{resume}. Otherwise {failover_hint}"
 
 
 def _node_role_warnings(topology: Topology, node: Node, current: Places) -> Iterator[Problem]:

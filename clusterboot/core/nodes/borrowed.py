@@ -18,7 +18,8 @@ But a run may set the following settings to another value for a while. They are 
                      READONLY clients that keys do not exist (replica-serve-stale-data)
     no sync delay    on that replica's primary, but only if the delay is the server default
     migration off    on a primary that loses its last slot, and on its replicas: otherwise each would start a
-                     full sync from the slot's new owner (cluster-allow-replica-migration, since Redis 6.2)
+                     full sync from the slot's new owner (cluster-allow-replica-migration, since Redis 6.2);
+                     also on spare replicas during a roll (`roll/spare_replicas`)
     CPU statistics   on all primaries with slots, for a minute, to measure each slot's load
                      (cluster-slot-stats-enabled, since Redis 8.2 and Valkey 8.0)
     short job log    on the source of a large atomic move, because Valkey 9 scans its log of finished

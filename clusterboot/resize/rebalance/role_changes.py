@@ -400,13 +400,8 @@ async def wait_for_resync(
     if not with_keys:
         return
     is_syncing = {view.name: _sync_check(fleet, view.name, views.primary_of(view)) for view in with_keys}
-
-    async def same_error(error: BaseException) -> BaseException:
-        """Leave the error as it is, because there is no result to add to it."""
-        return error
-
     boost = Boost(fleet, is_syncing.keys(), helper)
-    async with revert_on_failure(boost, same_error):
+    async with revert_on_failure(boost):
         with suppress(NodeFailed):
             syncing = [name for name in is_syncing if await is_syncing[name]()]
             await boost.borrow(syncing, stale_reads=True)  # turns stale reads off

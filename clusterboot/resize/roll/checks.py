@@ -13,7 +13,13 @@ from clusterboot.errors import Exit, NodeFailed, Refused, raise_problems
 from clusterboot.events import Warn
 from clusterboot.resize.handover import check_users
 from clusterboot.resize.roll.layouts import with_emptied_primary
-from clusterboot.resize.roll.refusals import nodes_conf_refusals, required_replicas, restart_refusals
+from clusterboot.resize.roll.refusals import (
+    ephemeral_refusals,
+    nodes_conf_refusals,
+    required_replicas,
+    restart_refusals,
+)
+from clusterboot.resize.roll.rejoin import forget_permissions
 from clusterboot.resize.roll.request import RollRequest
 from clusterboot.resize.roll.restart_order import Step
 from clusterboot.resize.roll.up_runs import run_up
@@ -41,7 +47,10 @@ async def refuse_other_run(request: RollRequest) -> None:
 async def check_plan(request: RollRequest, steps: Sequence[Step], views: Views, warn: Warn) -> None:
     """Raise an error if anything forbids `steps`. Changes nothing."""
     problems = list(restart_refusals(steps, views, required_replicas(views), request.topology.nodes))
-    if not request.ephemeral_disks:
+    if request.ephemeral_disks:
+        problems += ephemeral_refusals(steps)
+        problems += await forget_permissions(request.fleet, views)
+    else:
         problems += nodes_conf_refusals(steps, views)
     failovers = ((step.node, ("CLUSTER", "FAILOVER")) for step in steps if isinstance(step, Failover))
     # INFO is needed to tell a restarted process from the old one.

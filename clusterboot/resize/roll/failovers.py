@@ -16,6 +16,7 @@ from clusterboot.resize.rebalance.role_changes import fail_over, limits_election
 from clusterboot.resize.redirects import Usage, read_usage
 from clusterboot.resize.roll.request import RollRequest
 from clusterboot.resize.roll.restart_order import Step
+from clusterboot.resize.roll.spare_replicas import keeping_spares
 from clusterboot.wire.ask import now
 
 
@@ -57,7 +58,8 @@ class Failovers:
             request.report(Note(why))
 
         silent_actor = Actor(request.fleet, report=lambda event: None)
-        await fail_over(request.fleet, silent_actor, step, views, report_waiting=report_waiting)
+        async with keeping_spares(request, step, views, self._warn):
+            await fail_over(request.fleet, silent_actor, step, views, report_waiting=report_waiting)
         self._replaced_at[step.peer] = now()
 
     async def _wait_for_votes(self, step: Failover, views: Views) -> None:

@@ -19,7 +19,7 @@ def find_groups(command: Sequence[str], topology: Topology, chosen: Sequence[str
     Raises UsageError if the command is probably not meant to restart these nodes together.
     """
     chosen_nodes = [node for node in topology.nodes if node.name in chosen]
-    if len(chosen_nodes) == 1 and _is_written_for(command, chosen_nodes[0]):
+    if len(chosen_nodes) == 1 and _is_written_for(command, chosen_nodes[0], topology):
         return ((chosen_nodes[0].name,),)
     nodes_by_argv = group_pairs((tuple(fill_placeholders(command, node)), node) for node in topology.nodes)
     groups = []
@@ -32,13 +32,14 @@ def find_groups(command: Sequence[str], topology: Topology, chosen: Sequence[str
     return tuple(groups)
 
 
-def _is_written_for(command: Sequence[str], node: Node) -> bool:
-    """Whether the command has no placeholder, or names the node's port."""
+def _is_written_for(command: Sequence[str], node: Node, topology: Topology) -> bool:
+    """Whether the command has no placeholder, or names the node's port but not a neighbor's."""
     if fill_placeholders(command, node) == list(command):
         return True
     line = " ".join(command)
     numbers = re.findall(r"[0-9]+", line)
-    return "{port}" in line or str(node.port) in numbers
+    named = [other for other in topology.nodes if other.host == node.host and str(other.port) in numbers]
+    return "{port}" in line or named == [node]
 
 
 def _check_shared_command(command: Sequence[str], nodes: Sequence[Node], topology: Topology) -> None:

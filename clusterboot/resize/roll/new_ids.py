@@ -59,8 +59,8 @@ def missing_disk_problem(names: Sequence[str], old_ids: Collection[str]) -> Prob
     """Return the problem of empty nodes whose disks may only be unmounted."""
     message = f"{join_few(names)} came back without {inflect('its', names)} ID and data."
     hint = (
-        "mount the disk, and restart the server. If disks never outlive a restart, add --ephemeral-disks "
-        f"before '--'. If the disk is lost, {_retire_step(old_ids)}"
+        "if the disk is not mounted, mount it and restart the server. If disks never outlive a restart, "
+        f"add --ephemeral-disks. If the disk is lost, {_retire_step(old_ids)}"
     )
     return node_problem("restarted-empty", message, names[0], hint=hint)
 

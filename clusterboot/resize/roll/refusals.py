@@ -137,7 +137,17 @@ def nodes_conf_refusals(steps: Iterable[Step], views: Views) -> Iterator[Problem
                 f"{view.name} may not start again, because {server_title(view)} rejects its own nodes.conf "
                 f"while other nodes run {server_title(older[0])}."
             )
-            hint = "finish the upgrade first: run 'roll' without --node, and with a command that upgrades "
-            hint += "only the server at {host} and {port}. It skips the upgraded nodes"
+            hint = f"first upgrade {join_few([other.name for other in older])}: run 'roll' with --node for "
+            hint += "each, and with {host} and {port} in the command"
             yield refusal("cannot-restart", message, view.name, peer=older[0].name, hint=hint)
+            return
+
+
+def ephemeral_refusals(steps: Iterable[Step]) -> Iterator[Problem]:
+    """Yield a refusal if a node that will lose its ID is not going to be a replica, and so cannot rejoin."""
+    for step in steps:
+        if isinstance(step, Restart) and step.emptied:
+            message = f"{step.node} has no replica, so it could not rejoin after losing its disk."
+            hint = f"add replicas to the topology and run '{UP}', then run this command again"
+            yield refusal("no-replica", message, step.node, hint=hint)
             return

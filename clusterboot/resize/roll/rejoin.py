@@ -10,20 +10,24 @@ from clusterboot.core.control.act import Actor
 from clusterboot.core.nodes.views import Views
 from clusterboot.core.observe.look import look_at
 from clusterboot.core.plan.steps import Forget
-from clusterboot.errors import Exit, NodeFailed, Refused, raise_problems
+from clusterboot.errors import Exit, NodeFailed, Problem, Refused, raise_problems
 from clusterboot.events import Note
 from clusterboot.resize.roll.layouts import with_new_replicas
 from clusterboot.resize.roll.new_ids import Rejoin, is_gone
 from clusterboot.resize.roll.request import RollRequest
 from clusterboot.resize.roll.up_runs import run_up
-from clusterboot.wire.ask import poll_while
+from clusterboot.wire.ask import Asker, poll_while
 from clusterboot.wire.permissions import missing_permissions
+
+
+async def forget_permissions(fleet: Asker, views: Views) -> list[Problem]:
+    """Return a problem for each node that would deny CLUSTER FORGET."""
+    return await missing_permissions(fleet, ((name, ("CLUSTER", "FORGET")) for name in views))
 
 
 async def take_back(request: RollRequest, rejoin: Rejoin, views: Views) -> None:
     """Let `up` attach the nodes, with all its checks, and return once they are in sync."""
-    forgets = ((name, ("CLUSTER", "FORGET")) for name in views)
-    raise_problems(await missing_permissions(request.fleet, forgets))
+    raise_problems(await forget_permissions(request.fleet, views))
     if names := list(rejoin.primary_of):
         lost = f"{join_few(names)} lost {inflect('its', names)} ID"
         request.report(Note(f"{lost} in the restart; taking {it_or_them(names)} back in"))

@@ -23,6 +23,7 @@ from clusterboot.resize.roll.request import RollRequest
 from clusterboot.resize.roll.restart_log import RestartLog
 from clusterboot.resize.roll.restart_order import Group
 from clusterboot.resize.roll.restarted_node import failed_command_problem, restart_problems, wait_for_group
+from clusterboot.resize.roll.spare_replicas import keeping_spares
 from clusterboot.resize.roll.up_runs import current_views, run_up
 
 # A former primary restarts once it has redirected no client for this many seconds.
@@ -69,7 +70,7 @@ async def drain(request: RollRequest, step: Restart, views: Views, usage: Usage)
 
 async def restart_group(
     request: RollRequest,
-    group: Group,
+    step: Restart,
     views: Views,
     *,
     required: Collection[str],
@@ -83,10 +84,12 @@ async def restart_group(
     group's other nodes only have to answer. `record` is called for each node that has restarted, even if
     another has not. `views` are from before the restart.
     """
+    group = step.nodes
     before = views.only(group)
     setups = {name: await log.before(view) for name, view in before.items()}
     persistent = await _persistent_nodes(request, before)
-    await _run_command(request, before, required, record)
+    async with keeping_spares(request, step, views, log.warnings.add):
+        await _run_command(request, before, required, record)
     look = await look_at(request.fleet, group)
     restarted = restarted_since(before, look.all_views)
     with_new_id = [name for name, view in restarted.items() if view.id != before[name].id]
@@ -122,8 +125,8 @@ async def _run_command(
     request: RollRequest, before: Views, required: Collection[str], record: Callable[[str], None]
 ) -> None:
     """Restart a group, unless one of its nodes owns slots, and wait until it is back."""
-    if request.lock is not None:
-        await request.lock.renew()
+    assert request.lock is not None, "only a dry run has no lock"
+    await request.lock.renew()
     look = await look_at(request.fleet, before)
     for name, view in look.all_views.items():
         if view.me.slots:
@@ -131,8 +134,8 @@ async def _run_command(
             raise Refused.of("serves-again", message, node=name, hint="find out why its primary failed")
     # The command keeps running if this run is killed. So pass on the lock's connections, which then stay open
     # until the command ends. That way, no other run can give the nodes slots while they restart.
-    descriptors = request.lock.descriptors() if request.lock is not None else ()
-    status = await request.restart(tuple(before), descriptors)
+    async with request.lock.for_another_process() as descriptors:
+        status = await request.restart(tuple(before), descriptors)
     if status:
         raise NodeFailed(await failed_command_problem(request.fleet, before, status))
     await wait_for_group(request.fleet, before, required, request.seconds, request.report, record)

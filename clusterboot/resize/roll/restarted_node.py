@@ -7,12 +7,12 @@ from collections.abc import Callable, Collection, Iterator
 
 from clusterboot.base.causes import Cause
 from clusterboot.base.deadline import Deadline
-from clusterboot.base.wording import inflect, join_few
+from clusterboot.base.wording import duration, inflect, join_few, with_verb
 from clusterboot.core.nodes.parsing import parse_fields
 from clusterboot.core.nodes.views import View, Views, to_int
 from clusterboot.errors import Kind, NodeFailed, Problem, node_problem
 from clusterboot.events import Note, Reporter
-from clusterboot.wire.ask import INFO_PERSISTENCE, Asker
+from clusterboot.wire.ask import INFO_PERSISTENCE, Asker, poll_while
 from clusterboot.wire.replies import loading_problem
 
 _POLL_SECONDS = 0.1
@@ -61,10 +61,8 @@ async def failed_command_problem(fleet: Asker, before: Views, status: int) -> Pr
         server_step = worst.advice
     if status == _SSH_FAILED:
         server_step = None
-        hint = (
-            "if ssh failed because the host is rebooting, wait for the host, and make the command wait too "
-        )
-        hint += "(docs/upgrade.md has a script). Otherwise fix the command, and start any stopped server"
+        hint = "if a reboot ended ssh, wait for the host, and use the script in docs/upgrade.md. Otherwise, "
+        hint += "finish the command's work there by hand, because restarted nodes count as done"
     message = f"the command for {join_few(list(before))} failed with exit status {status}, {state}."
     return node_problem("restart-failed", message, names[0], hint=hint, server_steps=server_step)
 
@@ -120,11 +118,18 @@ async def wait_for_group(
     Raises NodeFailed as `wait_until_back` does.
     """
     restarted = []
-    # The others come last. Until a required server has restarted, their host may not even have gone down.
-    others = [name for name in before if name not in required]
+    neighbors = [name for name in before if name not in required]
+    # If the command has left its work running in the background, a neighbor's restart may still be to come.
+    # That neighbor must not get its slots back too early.
+    in_background = bool(neighbors) and not await _have_restarted(fleet, before.only(required))
     try:
-        for name in (*required, *others):
-            if await wait_until_back(fleet, before[name], seconds, report, must_restart=name in required):
+        for name in required:
+            await wait_until_back(fleet, before[name], seconds, report)
+            restarted.append(name)
+        if in_background:
+            await _allow_restart(fleet, before.only(neighbors), seconds, report)
+        for name in neighbors:
+            if await wait_until_back(fleet, before[name], seconds, report, must_restart=False):
                 restarted.append(name)
     except NodeFailed as failed:
         states = await _states(fleet, before)
@@ -138,6 +143,22 @@ async def wait_for_group(
     finally:
         for name in restarted:
             record(name)
+
+
+async def _have_restarted(fleet: Asker, before: Views) -> bool:
+    states = await _states(fleet, before)
+    return all(problem is None or problem.cause is Cause.LOADING for problem in states.values())
+
+
+async def _allow_restart(fleet: Asker, before: Views, seconds: float, report: Reporter) -> None:
+    """Wait until these servers have restarted, but at most `seconds`."""
+
+    async def is_pending() -> bool:
+        return not await _have_restarted(fleet, before)
+
+    if await is_pending():
+        report(Note(f"waiting up to {duration(seconds)} in case {with_verb(list(before), 'restarts')} too"))
+        await poll_while(is_pending, seconds)
 
 
 async def wait_until_back(

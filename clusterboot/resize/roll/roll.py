@@ -180,7 +180,7 @@ class _Run:
         required = [name for name in step.nodes if name not in skipped]
         up_result = await restart_group(
             request,
-            step.nodes,
+            step,
             views,
             required=required,
             finished=self._finished,

@@ -8,10 +8,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from clusterboot.core.goal.forecast import apply_steps
+from clusterboot.core.plan.placement import Place
 from clusterboot.core.plan.steps import Failover
+from clusterboot.core.results import Forecast
 from clusterboot.errors import UsageError
+from clusterboot.render.forecast import summary
 from clusterboot.resize.roll.groups import find_groups
-from clusterboot.resize.roll.refusals import nodes_conf_refusals, restart_refusals
+from clusterboot.resize.roll.refusals import ephemeral_refusals, nodes_conf_refusals, restart_refusals
 from clusterboot.resize.roll.restart_order import (
     describe_step,
     plan_restarts,
@@ -77,6 +81,7 @@ def described(steps):
         ("reboot {host} 17002", "a2", "a1 a2"),
         ("restart {host} redis@7002", "a2", "a2"),
         ("restart {host} redis@7002", "a2 b2", "a1 a2, b1 b2"),
+        ("restart {host} redis@7001 redis@7002", "a2", "a1 a2"),
         ("restart redis-{port}", "a2", "a2"),
         ("restart", "a2", "a2"),
     ],
@@ -209,3 +214,13 @@ def test_a_node_that_would_reject_its_nodes_conf_is_not_stopped(version, command
     cluster = Cluster(TWO_EACH, a2=version)
     refusals = nodes_conf_refusals(cluster.plan(command, chosen), cluster.world.views())
     assert [problem.node for problem in refusals] == ["a2"] * refused
+
+
+def test_a_primary_without_a_replica_and_a_disk_is_refused():
+    assert [problem.node for problem in ephemeral_refusals(Cluster("a1 b1, c1").plan("{name}"))] == ["c1"]
+
+
+def test_the_forecast_follows_a_shard_through_several_failovers():
+    before = {"a": Place("primary", slots=slots("0")), "b": Place("replica", "a"), "c": Place("replica", "a")}
+    steps = (Failover("b", "a"), Failover("a", "b"))
+    assert "move" not in summary(Forecast(before, after=apply_steps(before, steps), steps=steps))

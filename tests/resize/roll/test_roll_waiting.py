@@ -142,7 +142,7 @@ async def test_a_reboot_that_ends_ssh_is_not_answered_with_starting_the_servers(
     assert (
         problem.message == "the command for a and b failed with exit status 255, and the nodes do not answer."
     )
-    assert problem.advice.startswith("if ssh failed because the host is rebooting, wait")
+    assert problem.advice.startswith("if a reboot ended ssh, wait")
 
 
 @pytest.mark.parametrize(("info", "pause"), [({}, 30), ({"valkey_version": "8.1.1"}, 0)])
@@ -157,3 +157,19 @@ async def test_a_primary_is_replaced_again_only_once_the_others_would_vote(monke
     for step in (Failover("b", "a"), Failover("a", "b"), Failover("b", "a")):
         await run.run(step, views)
     assert [round(time - times[0]) for time in times] == [0, 0, pause]
+
+
+@pytest.mark.parametrize(
+    ("delays", "restarted", "seconds"),
+    [({"a": 0, "b": 999}, "a", 0), ({"a": 2, "b": 10}, "ab", 10), ({"a": 2, "b": 999}, "a", 62)],
+)
+async def test_a_neighbor_gets_time_to_restart_if_the_command_works_in_the_background(
+    delays, restarted, seconds
+):
+    start, recorded = now(), []
+
+    async def ask(name, *commands):
+        return ["run_id:new" if now() - start >= delays[name] else "run_id:"]
+
+    await wait_for_group(SimpleNamespace(ask=ask), GROUP, ["a"], 60, Mock(), recorded.append)
+    assert ("".join(recorded), round(now() - start)) == (restarted, seconds)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import threading
+import traceback
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import TextIO
@@ -56,5 +57,6 @@ class Unit:
             try:
                 self.restart(index)
             except Exception as error:  # otherwise the test would wait for this thread
+                traceback.print_exc()
                 self._failed.append(error)
             (self._done / port).write_text(str(len(self._failed)))

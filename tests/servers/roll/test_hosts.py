@@ -8,10 +8,11 @@ import subprocess
 
 import pytest
 
-from tests.harness.cli import ROOT
+from tests.harness.cli import ROOT, launch
+from tests.harness.resp import Connection
 from tests.harness.servers import AOF, binary
 from tests.servers.disks import QUICK
-from tests.servers.pool import problems, run
+from tests.servers.pool import finish, problems, run
 from tests.servers.roll.service_manager import Unit
 from tests.servers.trio import fill
 
@@ -180,3 +181,55 @@ def test_a_half_upgraded_cluster_is_finished_before_a_second_restart(start, requ
         run("roll", file, *unit.command)
         run("roll", file, *first, "--dry-run", *unit.command)
     assert sorted(unit.restarted) == sorted(four.addresses)
+
+
+@pytest.mark.parametrize("kind", ["redis70", "valkey80-tls"])
+def test_the_command_of_a_killed_run_holds_the_lock_on_servers_that_close_idle_connections(start, kind):
+    two, file, unit = one_shard(start, "--timeout", "2", kind=kind)
+
+    def kill_the_run(index):
+        process.kill()
+        for idle in [Connection(address, timeout=30) for address in two.addresses]:
+            with idle, pytest.raises(OSError, match="closed"):
+                idle.read()
+        assert run("roll", file, "--dry-run", *JSON, *unit.command, exit=3).codes() == ["rebalance-running"]
+
+    unit.restart = kill_the_run
+    with unit.working():
+        process = launch("roll", file, *unit.command)
+        finish(process)
+    assert len(unit.restarted) == 1
+    run("roll", file, "--dry-run", *unit.command)
+
+
+def test_a_spare_replica_stays_in_its_shard_while_a_group_is_down(start, server_kind):
+    seven = start(7, kind=server_kind, node_timeout=3000, extra=QUICK)
+    zones = [str(seven.ports[index]) for index in (0, 1, 2, 3, 4, 5, 5)]
+    file = seven.file(nodes=seven.entries(zone=zones, replica_of=(None, None, None, "a", "a", "b", "c")))
+    seven.ready_up(file)
+    unit = Unit(seven)
+
+    def migration():
+        return {seven.settings(index)["cluster-allow-replica-migration"] for index in (3, 4)}
+
+    def reboot(_):
+        for index in (5, 6):
+            seven.servers.kill(index)
+        seven.until(
+            lambda: len(re.findall(",fail[ ,]", seven.ok(3, "CLUSTER", "NODES"))) == 2, "they count as failed"
+        )
+        assert migration() == {"no"}
+        for index in (5, 6):
+            seven.servers.restart(index)
+
+    unit.restart = reboot
+    with unit.working():
+        run("roll", file, "--node", "f", *(word.replace("{port}", "{zone}") for word in unit.command))
+    assert migration() == {"yes"}
+    seven.reset_slowlog()
+    unit.restart = seven.servers.restart
+    with unit.working():
+        run("roll", file, "--node", "b", *unit.command)
+    changes = [" ".join(command) for command in seven.servers.changing(3)]
+    assert sum("cluster-allow-replica-migration no" in change for change in changes) == 2  # the failover too
+    assert "replica-moved" not in run("status", file, *JSON).codes("warnings")
