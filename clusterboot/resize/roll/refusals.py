@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 
 from clusterboot.base.command_lines import REBALANCE, UP, call_lines
-from clusterboot.base.wording import join_few
+from clusterboot.base.wording import join_few, join_words
 from clusterboot.core.nodes.masterauth import masterauth_refusals
 from clusterboot.core.nodes.versions import server_title
 from clusterboot.core.nodes.views import Views, to_int
@@ -137,7 +137,7 @@ def nodes_conf_refusals(steps: Iterable[Step], views: Views) -> Iterator[Problem
                 f"{view.name} may not start again, because {server_title(view)} rejects its own nodes.conf "
                 f"while other nodes run {server_title(older[0])}."
             )
-            hint = f"first upgrade {join_few([other.name for other in older])}: run 'roll' with --node for "
+            hint = f"first upgrade {join_words([other.name for other in older])}: run 'roll' with --node for "
             hint += "each, and with {host} and {port} in the command"
             yield refusal("cannot-restart", message, view.name, peer=older[0].name, hint=hint)
             return
