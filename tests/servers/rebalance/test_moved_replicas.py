@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import signal
+
 import pytest
 
 from clusterboot.core.control.act import Actor
@@ -37,10 +39,14 @@ def move_to_first_shard(nodes: Nodes, index: int) -> None:
 
 def test_a_move_plans_again_when_its_target_loses_the_last_replica(start: Start, server_kind: str) -> None:
     nodes = two_shards(start, server_kind)
+    fill(nodes, 0, range(11001, 15001), 2000)
     file = layout(nodes, "0-11000", "11001-16383", 1)
     with writing(nodes.addresses, ["redis"]) as writers, launch("up", file, "--rebalance") as process:
         read_until(process, process.stderr, "rebalance: ")
+        # Suspend the run. Beside the writers, this thread can be slower than the whole move.
+        process.send_signal(signal.SIGSTOP)
         nodes.ok(2, "CLUSTER", "REPLICATE", nodes.id(0))
+        process.send_signal(signal.SIGCONT)
         outcome = finish(process, 120)
     assert outcome.exit == 0, outcome
     assert writers.problems() == []
