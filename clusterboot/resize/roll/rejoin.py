@@ -32,11 +32,13 @@ async def take_back(request: RollRequest, rejoin: Rejoin, views: Views) -> None:
         lost = f"{join_few(names)} lost {inflect('its', names)} ID"
         request.report(Note(f"{lost} in the restart; taking {it_or_them(names)} back in"))
     topology = with_new_replicas(request.topology, views, rejoin.primary_of)
+    # Drop any entries that are left under 'retire', because `up` would derive `gone` from them.
+    topology = topology._replace(gone=rejoin.old_ids, retire=())
     # Forget the old IDs during the sync, which can take minutes. Until then, clients find them in
     # CLUSTER SLOTS, as replicas without an address.
     forgetting = asyncio.create_task(poll_while(lambda: _forget_old_ids(request, rejoin)))
     try:
-        await run_up(request, topology._replace(gone=rejoin.old_ids), joining=True)
+        await run_up(request, topology, joining=True)
         # If an ID is still listed after this, the caller's next look reports it.
         await asyncio.wait([forgetting], timeout=request.seconds)
     except Refused as refused:  # its exit status would promise that nothing was changed
@@ -46,7 +48,7 @@ async def take_back(request: RollRequest, rejoin: Rejoin, views: Views) -> None:
 
 
 async def _forget_old_ids(request: RollRequest, rejoin: Rejoin) -> bool:
-    """Send CLUSTER FORGET if the time has come, and return whether an old ID may still be listed."""
+    """Send CLUSTER FORGET once that is safe, and return whether an old ID may still be listed."""
     look = await look_at(request.fleet, request.topology.names)
     views = look.views
     # Until the nodes are attached, a resumed run needs the old IDs to find their shards.

@@ -96,6 +96,7 @@ def assert_complete(two):
 @pytest.mark.about("forming")
 def test_nodes_without_a_volume_rejoin_and_the_lock_holds_throughout(start, server_kind):
     two, file, unit = one_shard(start, kind=server_kind)
+    file.write_text(f"{file.read_text()}retire: [{'f' * 40}]\n")  # left from an earlier change
 
     def wipe(index):
         assert run("roll", file, *JSON, *unit.command, exit=3).codes() == ["rebalance-running"]
