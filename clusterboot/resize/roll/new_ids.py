@@ -60,7 +60,7 @@ def missing_disk_problem(names: Sequence[str], old_ids: Collection[str]) -> Prob
     message = f"{join_few(names)} came back without {inflect('its', names)} ID and data."
     hint = (
         "if the disk is not mounted, mount it and restart the server. If disks never outlive a restart, "
-        f"add --ephemeral-disks. If the disk is lost, {_retire_step(old_ids)}"
+        f"add --ephemeral-disks before '--'. If the disk is lost, {_retire_step(old_ids)}"
     )
     return node_problem("restarted-empty", message, names[0], hint=hint)
 

@@ -145,8 +145,8 @@ def _check_other_nodes(group: Group, before: Views, after: Views) -> None:
     others = sorted(restarted_since(before, after).keys() - group)
     if others:
         message = f"{join_few(others)} {inflect('was', others)} restarted along with {join_few(group)}."
-        hint = "if the command restarts all servers of a host, use {host} as its only placeholder. "
-        hint += "Otherwise check the server logs for a crash"
+        hint = "make the command restart only the server at {port}, or use {host} as its only placeholder. "
+        hint += "If the command is not the cause, check the server logs for a crash"
         raise NodeFailed.of("restarted-too", message, node=group[0], hint=hint)
 
 

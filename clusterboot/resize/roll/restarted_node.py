@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 
 from clusterboot.base.causes import Cause
 from clusterboot.base.deadline import Deadline
@@ -21,6 +21,7 @@ _SSH_FAILED = 255
 # This advice is safe, because the server owns no slots, and so no replica syncs from it.
 _START_STEP = "start it with its data (if it exits, see its log and 'clusterboot explain restart-failed')"
 _REBOOT_STEP = "if its host is still rebooting, wait for it, and allow more time with --timeout"
+_SSH_HINT = "if a reboot ended ssh, wait for the host, and use the script in docs/upgrade.md"
 _SERVER_STEPS = {
     Cause.TIMED_OUT: _REBOOT_STEP,
     Cause.NO_ROUTE: _REBOOT_STEP,
@@ -33,9 +34,7 @@ _SERVER_STEPS = {
 async def failed_command_problem(fleet: Asker, before: Views, status: int) -> Problem:
     """Return the problem for a group's failed command. Its message says what state the servers are in now."""
     states = await _states(fleet, before)
-    failures = [problem for problem in states.values() if problem and problem.cause is not Cause.LOADING]
-    faults = [problem for problem in failures if problem.kind is not Kind.NOT_RESTARTED]
-    worst = next(iter(faults + failures), None)
+    worst = _worst_failure(states.values())
     names = list(before)  # the nodes that are in the worst state
     if worst is not None:
         names = [name for name, problem in states.items() if problem and problem.cause is worst.cause]
@@ -61,10 +60,18 @@ async def failed_command_problem(fleet: Asker, before: Views, status: int) -> Pr
         server_step = worst.advice
     if status == _SSH_FAILED:
         server_step = None
-        hint = "if a reboot ended ssh, wait for the host, and use the script in docs/upgrade.md. Otherwise, "
-        hint += "finish the command's work there by hand, because restarted nodes count as done"
+        hint = f"{_SSH_HINT}. Otherwise, {hint}"
     message = f"the command for {join_few(list(before))} failed with exit status {status}, {state}."
     return node_problem("restart-failed", message, names[0], hint=hint, server_steps=server_step)
+
+
+def _worst_failure(states: Iterable[Problem | None]) -> Problem | None:
+    """Return the problem of a server that is unusable, or else of one that has not restarted."""
+    failures = [problem for problem in states if problem and problem.cause is not Cause.LOADING]
+    for problem in failures:
+        if problem.kind is not Kind.NOT_RESTARTED:
+            return problem
+    return failures[0] if failures else None
 
 
 def _start_step(names: Collection[str]) -> str:

@@ -6,6 +6,7 @@ See test_init for nodes with other bus ports, and tests/network/test_pods for no
 from __future__ import annotations
 
 import json
+import os
 import shlex
 
 import pytest
@@ -89,6 +90,7 @@ def test_the_hint_corrects_nodes_that_announce_the_same_address(nodes: Take, ali
 
 def dual_stack(start: Start, count: int) -> Nodes:
     if not free("::1", 0):
+        assert os.environ.get("CLUSTERBOOT_REQUIRE_SERVERS") != "1", "CI needs IPv6 on loopback"
         pytest.skip("this machine has no IPv6")
     return start(count, kind="redis70", node_timeout=2000, extra=["--bind", "127.0.0.1", "::1"])
 
