@@ -68,8 +68,9 @@ def test_the_next_roll_continues_a_killed_upgrade_and_skips_restarted_nodes(star
     unit.restart = killing
     with unit.working():
         with launch("roll", file, *unit.command) as process:
-            process.wait(60)
-        four.until(lambda: len(unit.restarted) == 2, "the command that was running has ended")
+            # This also waits for the command, which has the same stderr, and holds the lock until it exits.
+            killed = finish(process)
+        assert (killed.exit, len(unit.restarted)) == (-signal.SIGKILL, 2)
         run("roll", file, *unit.command)
         assert sorted(unit.restarted) == sorted(four.addresses)
         assert versions(four) == {"redis 8.10"}
