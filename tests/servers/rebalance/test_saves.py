@@ -252,7 +252,8 @@ def test_a_target_that_crashes_before_its_save_stops_the_run_while_the_source_ha
 def test_a_target_that_restarts_between_two_windows_stops_the_run(start: Start, server_kind: str) -> None:
     """Redis 8.4 and later count the next window as replication, as if a replica had taken over."""
     nodes = saved_source(start, server_kind, "10-999", 0)
-    fill(nodes, 2, range(10, 1000), KEYS)
+    # The highest slots move first. So the first window has keys, whichever source finishes it.
+    fill(nodes, 2, range(990, 1000), KEYS)
     nodes.ok(0, "SAVE")
     restarts = []
 
