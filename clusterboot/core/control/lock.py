@@ -24,13 +24,13 @@ from contextlib import asynccontextmanager, suppress
 from typing import Literal, NamedTuple
 
 from clusterboot.base.causes import Cause
-from clusterboot.base.wording import join_words
+from clusterboot.base.wording import join_few, join_words
 from clusterboot.core.nodes.views import Views, to_int
 from clusterboot.errors import NodeFailed, Problem, Refused, refusal, warning
 from clusterboot.events import Warn
-from clusterboot.wire.ask import Asker, as_text, ask_all, ask_or_raise
+from clusterboot.wire.ask import Asker, as_text, ask_all, ask_each, ask_or_raise
 from clusterboot.wire.open_files import raise_nofile_limit
-from clusterboot.wire.replies import Command, FilteredCommand, parse_config
+from clusterboot.wire.replies import Command, FilteredCommand, Rejected, parse_config
 
 # How many nodes carry the lock. They are called arbiters, and are the members with the lowest IDs. A single
 # arbiter would not be enough, because it may restart or leave the cluster during the run.
@@ -170,8 +170,7 @@ class Lock:
         with self._fleet.separate_connections() as subscribers:
 
             async def subscribe(node: str) -> None:
-                config = parse_config(*await self._fleet.ask(node, ("CONFIG", "GET", "timeout")))
-                if config.get("timeout") != "0":
+                if await _may_close_idle_connections(self._fleet, node):
                     await subscribers.ask(node, self._setname_command("moves"), ("SUBSCRIBE", _CHANNEL))
 
             await ask_all(self.nodes, subscribe)  # a node that is away cannot hold the lock anyway
@@ -311,6 +310,26 @@ async def _guard_block(lock: Lock) -> AsyncIterator[None]:
     finally:
         for task in tasks:
             task.cancel()
+
+
+async def expiry_warnings(fleet: Asker, nodes: Collection[str]) -> list[Problem]:
+    """Warn if `Lock.for_another_process` cannot keep its connections to `nodes` open."""
+    closing = [node for node in nodes if await _may_close_idle_connections(fleet, node)]
+    with fleet.separate_connections() as subscribers:
+        replies = await ask_each(subscribers, closing, ("SUBSCRIBE", _CHANNEL))
+    refusing = [node for node, reply in replies.items() if isinstance(reply, Rejected)]
+    if not refusing:
+        return []
+    message = f"SUBSCRIBE is refused on {join_few(refusing)}, so an interrupted 'roll' may lose its lock "
+    message += "while your command still runs."
+    hint = f"allow SUBSCRIBE on the channel {_CHANNEL}. Otherwise, let your command exit before you start "
+    hint += "another run, or keys can be lost"
+    return [warning("lock-may-expire", message, refusing[0], hint=hint)]
+
+
+async def _may_close_idle_connections(fleet: Asker, node: str) -> bool:
+    config = parse_config(*await fleet.ask(node, ("CONFIG", "GET", "timeout")))
+    return config.get("timeout") != "0"
 
 
 async def find_other_run(fleet: Asker, views: Views, own: Lock | None = None) -> Problem | None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import suppress
 
-from clusterboot.core.control.lock import find_other_run
+from clusterboot.core.control.lock import expiry_warnings, find_other_run
 from clusterboot.core.nodes.views import Views
 from clusterboot.core.observe.look import look_at
 from clusterboot.core.plan.steps import Failover, Restart
@@ -71,6 +71,8 @@ async def check_plan(request: RollRequest, steps: Sequence[Step], views: Views, 
         # A dry run of emptying the first such primary raises any refusal now, before the first restart.
         topology = with_emptied_primary(request.topology, views, emptied[0])
         await run_up(request, topology, rebalance=True, dry_run=True)
+    if steps:
+        warn(await expiry_warnings(request.fleet, views))
 
 
 def check_next_steps(request: RollRequest, steps: Sequence[Step], views: Views) -> None:

@@ -203,6 +203,23 @@ def test_the_command_of_a_killed_run_holds_the_lock_on_servers_that_close_idle_c
     run("roll", file, "--dry-run", *unit.command)
 
 
+@pytest.mark.parametrize("server_kind", ["redis70", "valkey91"], indirect=True)
+def test_a_user_who_cannot_keep_the_lock_open_is_warned_in_the_dry_run(start, server_kind):
+    two, _, unit = one_shard(start, kind=server_kind)
+
+    def is_warned(*rules):
+        file = two.file("ops.yaml", replicas=1, auth=two.user("+@all", "~*", "resetchannels", *rules))
+        return "lock-may-expire" in run("roll", file, "--dry-run", *JSON, *unit.command).codes("warnings")
+
+    assert not is_warned("-subscribe")
+    assert is_warned("-subscribe", "-config|get")
+    two.configure({"timeout": "300"})
+    assert is_warned("-subscribe", "allchannels")
+    assert is_warned("+subscribe")
+    documented = re.search(r"`(\+subscribe &.*?)`", (ROOT / "docs/acl.md").read_text())[1]
+    assert not is_warned("-subscribe", *documented.split())
+
+
 def test_a_spare_replica_stays_in_its_shard_while_a_group_is_down(start, server_kind):
     seven = start(7, kind=server_kind, node_timeout=3000, extra=QUICK)
     zones = [str(seven.ports[index]) for index in (0, 1, 2, 3, 4, 5, 5)]
