@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from clusterboot.base.causes import Cause
-from clusterboot.base.command_lines import STATUS
+from clusterboot.base.command_lines import HEAL, STATUS
 from clusterboot.base.deadline import Deadline
 from clusterboot.base.slots import slot_of
 from clusterboot.base.wording import duration, os_error_text
@@ -19,7 +19,15 @@ from clusterboot.core.nodes.views import Views
 from clusterboot.core.plan.open_slots import half_moved_slots
 from clusterboot.core.results import FaultResult
 from clusterboot.core.up.up import UpRequest, up
-from clusterboot.errors import ClusterbootError, Interrupted, OutOfTime, UsageError, not_ready, raise_problems
+from clusterboot.errors import (
+    ClusterbootError,
+    Interrupted,
+    NodeFailed,
+    OutOfTime,
+    UsageError,
+    not_ready,
+    raise_problems,
+)
 from clusterboot.local.own_servers import FaultLock, OwnServer, own_servers
 from clusterboot.testing.faults import outages, roles, slots
 from clusterboot.testing.faults.cluster import LocalCluster
@@ -74,11 +82,13 @@ async def _heal(cluster: LocalCluster, _: Fault, deadline: Deadline) -> None:
     if paused or stopped or look.away:
         await outages.revive(cluster, paused=paused, stopped=stopped)
         views = await cluster.settle()
+    _check_all_running(cluster, views)
     # Close open slots after any change too, even if no slot looks half moved. A failover in the middle of a
     # move leaves keys on a node that does not know of the move.
     if half_moved_slots(views) or cluster.changed:
         await slots.close_open_slots(cluster, views)
         views = await cluster.settle()
+        _check_all_running(cluster, views)
     if not _is_ready(cluster.topology, views):
         # Let `up` repair the rest. This is needed if the test has changed the cluster with its own commands,
         # or if the process that applied an earlier fault was killed.
@@ -92,6 +102,15 @@ async def _heal(cluster: LocalCluster, _: Fault, deadline: Deadline) -> None:
         )
         result = await up(request)
         raise_problems(result.verdict.reasons)
+
+
+def _check_all_running(cluster: LocalCluster, views: Views) -> None:
+    """Raise NodeFailed if a server has no view, which means that it was not running."""
+    for name, server in cluster.servers.items():
+        if name not in views:
+            message = f"{name} exited or was paused while the cluster was being healed."
+            hint = f"heal it again: '{HEAL}'. If this repeats, see the log in {server.directory}"
+            raise NodeFailed.of("stopped-during-heal", message, node=name, hint=hint)
 
 
 def _is_ready(topology: Topology, views: Views) -> bool:

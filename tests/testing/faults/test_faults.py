@@ -14,6 +14,7 @@ import redis
 
 import clusterboot
 from clusterboot.base.slots import slot_of
+from clusterboot.testing.faults import outages
 from tests.conftest import need
 from tests.harness.cli import run
 from tests.harness.marked import wait_until
@@ -135,6 +136,26 @@ def test_no_acknowledged_write_is_lost(start):
             done.set()
         writing.result()
     assert {*acknowledged} <= {*map(int, cluster.client().smembers("numbers"))}
+
+
+@pytest.mark.parametrize("role", ["primary", "replica"])
+def test_a_server_that_dies_during_a_heal_is_named_and_the_next_heal_starts_it(start, monkeypatch, role):
+    cluster = start()
+    fill(cluster)
+    [dying] = [node.address for node in shard(cluster, "key:1") if node.role == role]
+    cluster.kill(shard(cluster, "key:0")[1].address)
+    revive = outages.revive
+
+    async def revive_and_crash(*args, **options):
+        await revive(*args, **options)
+        crash(dying)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(outages, "revive", revive_and_crash)
+        with pytest.raises(clusterboot.NodeFailed, match=f"{dying} exited"):
+            cluster.heal()
+    cluster.heal()
+    assert read(cluster) == KEYS
 
 
 @pytest.mark.parametrize("verb", ["kill", "pause"])
