@@ -313,7 +313,7 @@ async def _guard_block(lock: Lock) -> AsyncIterator[None]:
 
 
 async def expiry_warnings(fleet: Asker, nodes: Collection[str]) -> list[Problem]:
-    """Warn if `Lock.for_another_process` cannot keep its connections to `nodes` open."""
+    """Return a warning if `Lock.for_another_process` cannot keep its connections to `nodes` open."""
     closing = [node for node in nodes if await _may_close_idle_connections(fleet, node)]
     with fleet.separate_connections() as subscribers:
         replies = await ask_each(subscribers, closing, ("SUBSCRIBE", _CHANNEL))
@@ -322,8 +322,8 @@ async def expiry_warnings(fleet: Asker, nodes: Collection[str]) -> list[Problem]
         return []
     message = f"SUBSCRIBE is refused on {join_few(refusing)}, so an interrupted 'roll' may lose its lock "
     message += "while your command still runs."
-    hint = f"allow SUBSCRIBE on the channel {_CHANNEL}. Otherwise, let your command exit before you start "
-    hint += "another run, or keys can be lost"
+    hint = f"allow SUBSCRIBE on the channel {_CHANNEL}, both at runtime and in the config or ACL files. "
+    hint += "Until then, starting another run before your command exits can lose keys"
     return [warning("lock-may-expire", message, refusing[0], hint=hint)]
 
 
