@@ -46,6 +46,8 @@ class Kind(Enum):
     OTHER = auto()
     # A failover has changed the roles. `roll` drops this warning, because it causes failovers itself.
     FAILOVER = auto()
+    # The warning needs no action, and shows no fault in the cluster.
+    NOTE = auto()
     # Only `up --rebalance` fixes this problem.
     NEEDS_REBALANCE = auto()
     # Clients cannot reach some keys. Both `up --rebalance` and `roll` rescue those keys.
@@ -74,6 +76,8 @@ class Kind(Enum):
     UNLISTED_MEMBER = auto()
     # The problem's commands release full syncs that the user has put on hold.
     RELEASES_HOLD = auto()
+    # The topology lists one server at several addresses.
+    LISTED_TWICE = auto()
     # `up --spawn` could start the server that is not running.
     SPAWNABLE = auto()
     # A check was skipped, because the node does not allow the check's command. `status --strict` ignores

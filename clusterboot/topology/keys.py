@@ -81,6 +81,7 @@ class NodeDraft:
     name: str = ""
     id: str | None = None
     zone: str | None = None
+    shard: str | None = None
     role: Role | None = None
     replica_of: str | None = None
     slots: Slots | None = None
@@ -95,6 +96,13 @@ def _check_line(text: str) -> str:
     if not text.isprintable() or text != text.strip():
         raise ValueError
     return text
+
+
+def _check_shard(given: str | int) -> str:
+    name = str(given)
+    if not re.fullmatch(_NAME["pattern"], name) or len(name) > _NAME["maxLength"]:
+        raise ValueError
+    return name
 
 
 def _parse_path(text: str) -> Path:
@@ -197,6 +205,7 @@ _SETTINGS = _schema(
 )
 
 NAME = Spec("1 to 128 letters, digits or any of . _ - : [ ]", _NAME)
+SHARD = Spec("a name or a whole number", {"anyOf": [_NAME, _INTEGER]}, _check_shard)
 HOST = Spec("a single hostname or IP address", _HOST, check_host)
 ANNOUNCED_HOST = Spec("a hostname or an IP address", _HOST, check_host)
 SERVER_NAME = Spec("a hostname", _HOST, check_host)
@@ -277,9 +286,10 @@ _NODE_KEYS = {
     "port": Key(PORT, "Client port."),
     "bus_port": _BUS_PORT,
     "zone": Key(TEXT, "Failure zone. A replica is placed in a different zone from its primary."),
+    "shard": Key(SHARD, "Nodes with the same shard stay together, and any of them may be the primary."),
     "role": Key(ROLE, "Initial role. Default: assigned automatically."),
     "replica_of": Key(PRIMARY, "Name or address of the node's primary. Implies role: replica."),
-    "slots": Key(SLOTS, "Initial slots of this primary. Default: an even share of the remaining slots."),
+    "slots": Key(SLOTS, "Slots of this primary, or of its shard. Default: an even share of the rest."),
     "weight": Key(
         WEIGHT, "Share of the automatically assigned slots, relative to other primaries. Default: 1."
     ),

@@ -6,6 +6,8 @@ file) until a connection needs them. A literal password is hidden from repr.
 
 from __future__ import annotations
 
+from collections import Counter
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Literal, NamedTuple
@@ -79,6 +81,9 @@ class Node(NamedTuple):
     `name` is unique, and defaults to the address. `role`, `replica_of` (a name) and `slots` are None if the
     file leaves them to clusterboot. `slots` is the empty set if the file says `slots: none`. `auth` is the
     node's own auth, or the top-level auth if the node has no auth of its own.
+
+    Nodes with the same `shard` stay together, and any of them may be the primary. Each of them has the
+    `slots` and the `weight` of the whole shard.
     """
 
     name: str
@@ -92,6 +97,7 @@ class Node(NamedTuple):
     weight: float = 1.0
     announce: Announce | None = None
     auth: Auth | None = None
+    shard: str | None = None
 
     @property
     def address(self) -> str:
@@ -160,6 +166,15 @@ class Topology(NamedTuple):
         return tuple(node.name for node in self.nodes)
 
     @property
+    def named_shards(self) -> dict[str, list[Node]]:
+        """The nodes that have a `shard`, by its name."""
+        shards: dict[str, list[Node]] = {}
+        for node in self.nodes:
+            if node.shard is not None:
+                shards.setdefault(node.shard, []).append(node)
+        return shards
+
+    @property
     def without_leaving(self) -> Topology:
         """The same topology without the retiring nodes."""
         if not self.leaving:
@@ -178,3 +193,15 @@ class Topology(NamedTuple):
         if strategy is None or strategy == self.strategy:
             return self
         return self._replace(strategy=strategy, hub=None)
+
+
+def implied_shard_count(shard_names: Sequence[str | None], replicas: int) -> int:
+    """Return how many shards some nodes make, given each node's `shard` and the replicas per primary.
+
+    Nodes without a `shard` first give the named shards their missing replicas. The rest form more shards.
+    """
+    full_size = 1 + replicas
+    sizes = Counter(name for name in shard_names if name is not None)
+    in_named_shards = sum(max(size, full_size) for size in sizes.values())
+    remaining = max(0, len(shard_names) - in_named_shards)
+    return len(sizes) + remaining // full_size

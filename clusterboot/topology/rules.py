@@ -1,7 +1,7 @@
 """Rules that involve several values: the roles and slots of the nodes, and related keys in one mapping.
 
-This module also fills in the roles that the file implies. A node is a primary if it has slots, or if another
-node's `replica_of` names it.
+This module also fills in the roles that the file implies. A node is a primary if another node's
+`replica_of` names it, or if it has slots and no `shard`.
 """
 
 from __future__ import annotations
@@ -13,12 +13,15 @@ from functools import partial
 from clusterboot.base.addresses import is_loopback
 from clusterboot.base.slots import NO_SLOTS, SLOT_COUNT, Slots, split_by_weight, union
 from clusterboot.base.wording import count_of, inflect, join_few, join_words
+from clusterboot.topology.address import parse_endpoint
 from clusterboot.topology.excerpts import Span, excerpt, found_clause, may_have_password
 from clusterboot.topology.file_problems import Problems
 from clusterboot.topology.keys import NodeDraft
-from clusterboot.topology.model import RESERVED_SETTINGS, Topology
+from clusterboot.topology.model import RESERVED_SETTINGS, Topology, implied_shard_count
 from clusterboot.topology.node_list import Index, check_unique, find_draft, index_drafts
+from clusterboot.topology.shard_rules import resolve_shards, with_one_primary_per_shard
 from clusterboot.topology.typos import closest_match, to_ascii
+from clusterboot.topology.writer import format_value
 
 FindNode = Callable[[str, Span, str | None], NodeDraft | None]
 """`_find_node`, bound to the nodes of this file."""
@@ -32,25 +35,30 @@ def resolve_nodes(
     index = check_unique(drafts, problems)
     retiring_index = index_drafts(retiring)
     find = partial(_find_node, index, retiring_index, problems)
+    resolve_shards(drafts, problems)
     _check_roles(drafts, find, problems)
+    has_counts = "replicas" in span.keys or topology.primaries is not None
+    if not has_counts and not problems:
+        _fill_in_primaries(drafts)
+    with_roles = with_one_primary_per_shard(drafts)
     if problems:
         # Skip the checks of the counts, because the earlier problems could distort the counts.
         primaries = 0  # unused, because the checks that need it run only if there are no problems
     elif topology.primaries is None:
-        primaries = _check_counts(drafts, topology, span, problems)
+        primaries = _check_counts(with_roles, topology, span, problems)
     else:
-        primaries = _check_primaries(drafts, topology, span, problems, has_retiring=bool(retiring))
+        primaries = _check_primaries(with_roles, topology, span, problems, has_retiring=bool(retiring))
     _check_unused_keys(drafts, topology, problems)
     if topology.slots == "none" and topology.balance != "slots":
         message = "'balance' has no effect with slots: none, which assigns no slots"
         hint = "remove 'balance', or set slots: auto"
         problems.add("topology-no-effect", message, span.keys["balance"], hint=hint)
-    _check_overlaps(drafts, problems)
+    _check_overlaps(with_roles, problems)
     if not problems and topology.slots == "auto":
-        _check_coverage(drafts, primaries, problems)
+        _check_coverage(with_roles, primaries, problems)
         if not problems:  # `_check_coverage` may have added one
-            _check_weights(drafts, primaries, topology, problems)
-    _warn_of_slot_pairs(drafts, problems)
+            _check_weights(with_roles, primaries, topology, problems)
+    _warn_of_slot_pairs(with_roles, problems)
     _warn_of_loopback(drafts, problems)
     _warn_of_zones(drafts, problems)
     return _check_hub(topology, span, find, problems)
@@ -68,17 +76,31 @@ def _find_node(
     if problems.is_full():
         return None  # the problem would not be listed, so skip the slow search for the closest name
     peer = None
+    hint = None
     if member := find_draft(text, retiring_index):
         peer = member.name
         line = member.span.line
         message = f"{excerpt(member.name)} is under 'retire' on line {line}; use a node that stays"
+        if referrer is not None:
+            hint = "name the node that replaces it, or remove this 'replica_of'"
     else:
-        closest = closest_match(text, (draft.name for draft in index.values()))
+        closest = closest_match(text, _names_to_suggest(text, index, referrer))
         question = f"; did you mean {excerpt(closest)}?" if closest else ""
         given = "given here" if may_have_password(text) else excerpt(text)
         message = f"no node has the name or address {given}{question}"
-    problems.add("topology-unknown-node", message, place, node=referrer, peer=peer)
+    problems.add("topology-unknown-node", message, place, node=referrer, peer=peer, hint=hint)
     return None
+
+
+def _names_to_suggest(text: str, index: Index, referrer: str | None) -> list[str]:
+    """Return the nodes that may be meant by `text`, which names no node."""
+    drafts = list(index.values())
+    if referrer is None or parse_endpoint(text) is None:
+        return [draft.name for draft in drafts]
+    # All addresses look alike, and this one is probably that of a replaced primary. Suggesting the primary of
+    # another shard would merge two shards.
+    taken = {find_draft(draft.replica_of, index) for draft in drafts if draft.replica_of}
+    return [draft.name for draft in drafts if draft.role != "replica" and draft not in taken]
 
 
 def _check_roles(drafts: list[NodeDraft], find: FindNode, problems: Problems) -> None:
@@ -89,10 +111,19 @@ def _check_roles(drafts: list[NodeDraft], find: FindNode, problems: Problems) ->
             problems.add("topology-role", message, draft.span.at("replica_of"), node=draft.name)
         elif draft.replica_of is not None:
             draft.role = "replica"
-        elif draft.slots is not None and draft.role is None:
+        elif draft.slots is not None and draft.role is None and draft.shard is None:
             draft.role = "primary"
     primary_of = _find_primaries(drafts, find, problems)
     _resolve_replica_of(primary_of, problems)
+
+
+def _fill_in_primaries(drafts: list[NodeDraft]) -> None:
+    """If some nodes are replicas, make primaries of the nodes that have neither a role nor a `shard`."""
+    if not any(draft.role == "replica" for draft in drafts):
+        return
+    for draft in drafts:
+        if draft.role is None and draft.shard is None:
+            draft.role = "primary"
 
 
 def _resolve_replica_of(primary_of: dict[NodeDraft, NodeDraft], problems: Problems) -> None:
@@ -148,6 +179,11 @@ def _find_primaries(
         if primary is draft:
             message = f"{excerpt(draft.name)} cannot be a replica of itself"
             problems.add("topology-replica-of", message, place, node=draft.name)
+        elif primary and primary.shard is not None and draft.shard is None:
+            message = f"replica_of cannot name {excerpt(primary.name)}, because any node of its shard may be "
+            message += "the primary"
+            hint = f"replace 'replica_of' with 'shard: {format_value(primary.shard)}'"
+            problems.add("topology-shard", message, place, node=draft.name, peer=primary.name, hint=hint)
         elif primary and draft.role == "replica":  # a conflict with role: primary has already been reported
             primary_of[draft] = primary
     return primary_of
@@ -164,7 +200,7 @@ def _check_unused_keys(drafts: list[NodeDraft], topology: Topology, problems: Pr
         code = "topology-no-effect"
         hint = None
         name = excerpt(draft.name)
-        if draft.role == "replica":
+        if draft.role == "replica" and draft.shard is None:
             code = "topology-role"
             message = f"{name} is a replica and owns no slots; '{key}' only applies to primaries"
         elif topology.slots == "none":
@@ -193,10 +229,7 @@ def _check_hub(topology: Topology, span: Span, find: FindNode, problems: Problem
 
 
 def _check_counts(drafts: list[NodeDraft], topology: Topology, span: Span, problems: Problems) -> int:
-    """Check that the roles and `replicas` fit the number of nodes, and return the number of primaries.
-
-    If `replicas` is not set and some nodes are replicas, all other nodes become primaries.
-    """
+    """Check that the roles and `replicas` fit the number of nodes, and return the number of primaries."""
     total = len(drafts)
     roles = [draft.role for draft in drafts]
     explicit_primaries = roles.count("primary")
@@ -205,12 +238,10 @@ def _check_counts(drafts: list[NodeDraft], topology: Topology, span: Span, probl
         if explicit_replicas == total:
             message = "every node is a replica; at least one must be a primary"
             problems.add("topology-replicas", message, span.at("nodes"))
-        if explicit_replicas:
-            for draft in drafts:
-                if draft.role is None:
-                    draft.role = "primary"
         return total - explicit_replicas
-    primaries = total // (1 + topology.replicas)
+    primaries = implied_shard_count([draft.shard for draft in drafts], topology.replicas)
+    if any(draft.shard is not None for draft in drafts):
+        primaries = max(primaries, explicit_primaries)  # with named shards, the sizes may differ
     max_replicas = total - primaries
     layout = f"{count_of(primaries, 'primary', 'primaries')} and {count_of(max_replicas, 'replica')}"
     rule = f"replicas: {topology.replicas} turns {count_of(total, 'node')} into {layout}"
@@ -227,11 +258,19 @@ def _check_counts(drafts: list[NodeDraft], topology: Topology, span: Span, probl
         message = f"{rule}, but role, slots or replica_of define {primaries_text}"
         problems.add("topology-replicas", message, place, hint=per_primary_hint or hint)
     elif explicit_replicas > max_replicas:
-        message = f"{rule}, but role or replica_of define {count_of(explicit_replicas, 'replica')}"
+        replicas_text = count_of(explicit_replicas, "replica")
+        message = f"{rule}, but {_keys_in_use(drafts, 'role')} define {replicas_text}"
         problems.add("topology-replicas", message, place, hint=per_primary_hint or hint)
     elif per_primary_hint:
         problems.warn("topology-replicas", rule, place, node=None, hint=per_primary_hint)
     return primaries
+
+
+def _keys_in_use(drafts: list[NodeDraft], *keys: str) -> str:
+    """Return text such as "role, slots or replica_of". It adds `shard` to `keys` if the file has that key."""
+    if any(draft.shard is not None for draft in drafts):
+        keys = ("shard", *keys)
+    return f"{', '.join(keys)} or replica_of"
 
 
 def _per_primary_hint(replicas: int, nodes: int) -> str | None:
@@ -275,16 +314,18 @@ def _check_primaries(
     most = len(drafts) - explicit_replicas - slotless
     left_for_replicas = len(drafts) - wanted - slotless
     if wanted < least:
-        defined = f"role, slots or replica_of define {least} primaries with slots"
+        defined = f"{_keys_in_use(drafts, 'role', 'slots')} define {least} primaries with slots"
         message = f"'primaries' is {wanted}, but {defined}"
         hint = f"set primaries: {least}, or remove those keys from the nodes that should become replicas"
         problems.add("topology-primaries", message, place, hint=hint)
     elif wanted > most:
         nodes_text = f"only {count_of(most, 'node')}" if most else "no node"
         message = f"'primaries' is {wanted}, but {nodes_text} can own slots"
-        message += _not_counted_clause(explicit_replicas, slotless, has_retiring)
+        message += _not_counted_clause(drafts, slotless, has_retiring)
         hint = "add nodes"
-        if explicit_replicas:
+        if any(draft.shard is not None and draft.role == "replica" for draft in drafts):
+            hint += ", or remove 'shard' from some nodes"
+        elif explicit_replicas:
             hint += ", or remove role and replica_of from some replicas"
         if most:
             hint = f"set primaries: {most}, or {hint}"
@@ -304,11 +345,11 @@ def _check_primaries(
     return wanted + slotless
 
 
-def _not_counted_clause(replicas: int, slotless: int, has_retiring: bool) -> str:
+def _not_counted_clause(drafts: list[NodeDraft], slotless: int, has_retiring: bool) -> str:
     """Return the end of a message. It lists the kinds of nodes in this file that cannot own slots."""
     kinds = []
-    if replicas:
-        kinds.append("replicas (set by role or replica_of)")
+    if any(draft.role == "replica" for draft in drafts):
+        kinds.append(f"replicas (set by {_keys_in_use(drafts, 'role')})")
     if slotless:
         kinds.append("nodes with slots: none")
     if has_retiring:

@@ -13,7 +13,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from clusterboot.base.addresses import Endpoint
 from clusterboot.base.slots import NO_SLOTS
 from clusterboot.topology.document import EMPTY, INVALID, plain_value
-from clusterboot.topology.model import Auth, Node, Tls, Topology
+from clusterboot.topology.model import Auth, Node, Tls, Topology, implied_shard_count
 
 _KEYS_TIP = "For all keys, run 'clusterboot schema'. For editor validation, see 'clusterboot schema --help'."
 _PRIMARIES_COMMENT = "# primaries: {count}  # if set, --rebalance changes the number of primaries to match"
@@ -59,16 +59,19 @@ def live_cluster_yaml(
     """Return the file that describes a running cluster.
 
     `topology` comes from `goal.describe`. `source` is the node from which the cluster's state was read. The
-    members under `retire` are commented out, because they may come back.
+    members under `retire` are commented out, because they may come back. `auth` is written once, for all
+    nodes that have no other login.
     """
     lines = [f"# Generated from the running cluster at {source}.", f"# {_KEYS_TIP}", "version: 1", "nodes:"]
-    lines += [f"  - {format_mapping(_node_fields(node))}" for node in topology.nodes]
+    lines += _node_lines(topology, auth)
     if topology.retire:
         lines.append("# Members without their own address. Uncomment any that are permanently lost:")
         lines.append("# retire:")
         for entry in topology.retire:
             member = format_mapping({"id": entry.id})
             lines.append(f"#   - {member}")
+    if topology.named_shards:
+        lines.append("# Nodes with the same 'shard' stay together, and any of them may be the primary.")
     if any(node.slots for node in topology.nodes):
         lines.append("# 'slots' is the current distribution. Without it, --rebalance spreads slots evenly.")
     if topology.replicas:
@@ -81,9 +84,19 @@ def live_cluster_yaml(
     return "\n".join(lines) + "\n"
 
 
+def _node_lines(topology: Topology, default_auth: Auth | None) -> Iterator[str]:
+    """Yield a line for each node. Each line of a shard has its slots, so that any line can be deleted."""
+    for node in topology.nodes:
+        fields = _node_fields(node)
+        if node.auth == default_auth:
+            del fields["auth"]
+        yield f"  - {format_mapping(fields)}"
+
+
 def _count_primaries(topology: Topology) -> int:
     """Count the primaries that own slots. A node whose `slots` is None gets its slots automatically."""
-    return sum(1 for node in topology.nodes if node.role != "replica" and node.slots != NO_SLOTS)
+    shard_names = [node.shard for node in topology.nodes if node.slots != NO_SLOTS]
+    return implied_shard_count(shard_names, topology.replicas)
 
 
 def throwaway_yaml(topology: Topology, auth: Auth | None) -> str:
@@ -131,6 +144,7 @@ def _node_fields(node: Node) -> dict[str, object]:
         "port": node.port,
         "bus_port": node.bus_port,
         "zone": node.zone,
+        "shard": node.shard,
         "replica_of": node.replica_of,
         "role": None if node.replica_of else node.role,  # replica_of implies the role
         "slots": slots,

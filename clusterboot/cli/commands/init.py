@@ -298,7 +298,7 @@ def _describe_cluster(
     from clusterboot.core.goal.describe import describe_cluster
     from clusterboot.core.nodes.views import Views
     from clusterboot.core.observe.clone_search import find_clones
-    from clusterboot.core.observe.discovery import discover
+    from clusterboot.core.observe.discovery import discover, read_local_ips
     from clusterboot.topology import Auth
     from clusterboot.topology.writer import live_cluster_yaml, starter_yaml
 
@@ -319,7 +319,7 @@ def _describe_cluster(
 
         async def look(fleet: Fleet) -> tuple[Topology, tuple[Problem, ...]]:
             answers = await discover(seed, fleet, access.deadline.remaining())
-            described = describe_cluster(answers)
+            described = describe_cluster(answers, await read_local_ips(fleet, answers))
             views = {}
             for _endpoint, view in answers.values():
                 views[view.name] = view

@@ -1,23 +1,27 @@
 """Describes a running cluster as a topology, with its members as the nodes. Pure.
 
-The topology matches the cluster exactly. With this topology, `status` reports Ready, `up` has nothing to do,
-and `--rebalance` moves no slots.
+With this topology, `status` reports Ready and `up --rebalance` has nothing to do, also after a failover. So
+it has no roles, and it names a shard only if a rebalance would otherwise change that shard.
 """
 
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import combinations
 from pathlib import Path
+from types import MappingProxyType
 
-from clusterboot.base.addresses import BUS_OFFSET, Endpoint, is_ip_address
+from clusterboot.base.addresses import BUS_OFFSET, Endpoint, is_ip_address, is_loopback
 from clusterboot.base.command_lines import REBALANCE, STATUS
 from clusterboot.base.slots import NO_SLOTS, SLOT_COUNT, Slots
 from clusterboot.base.wording import inflect, it_or_them, join_few
 from clusterboot.core.goal.situation import root_primary
 from clusterboot.core.nodes.addressing import address_contradictions
+from clusterboot.core.nodes.replication_history import was_promoted
 from clusterboot.core.nodes.views import Peer, View, Views
 from clusterboot.core.plan.shares import plan_moves
+from clusterboot.core.plan.spread import closeness
 from clusterboot.errors import Problem, warning
 from clusterboot.topology import Announce, Auth, Node, RetireEntry, Topology
 from clusterboot.topology.model import Secret
@@ -26,59 +30,109 @@ Answers = Mapping[str, tuple[Endpoint, View]]
 """Maps the ID of each member that answers to the address that was dialed and to the member's view."""
 
 
-def describe_cluster(answers: Answers) -> Topology:
+def describe_cluster(
+    answers: Answers, local_ips: Mapping[str, str] = MappingProxyType({}), *, exact_slots: bool = False
+) -> Topology:
     """Return the topology of a cluster, with warnings about members that do not answer.
 
     Primaries are ordered by their slots, and each primary is followed by its replicas. A member that does not
     answer is still included, based on what other nodes report about it. Such a member goes under `retire`
     only if it has no address, or if its address now belongs to another node.
+
+    `local_ips` has the members' own IP addresses by ID, where known. With `exact_slots`, the slots are listed
+    even if they are evenly distributed.
     """
     members, gone = _member_lines(answers)
     nodes = {id_: _member_as_node(peer, answers.get(id_)) for id_, peer in members.items()}
+    nodes = _with_zones_behind_nat(nodes, local_ips)
     by_address = sorted(nodes, key=lambda id_: (nodes[id_].host, nodes[id_].port))
-    primary_of = {id_: peer.primary_id for id_, peer in members.items() if peer.primary_id in members}
-    roots = {id_: root_primary(id_, primary_of) for id_ in by_address}
-    order = _in_shard_order(by_address, members, roots)
-    slots_by_primary = {id_: members[id_].slots for id_ in order if not members[id_].is_replica}
-    declared_slots = _slots_to_declare(slots_by_primary)
-    for id_, root in roots.items():
-        is_primary = id_ in slots_by_primary
-        if is_primary:
-            nodes[id_] = nodes[id_]._replace(slots=declared_slots[id_])
-        else:
-            root_is_primary = root in slots_by_primary
-            primary = nodes[root].name if root_is_primary else None
-            nodes[id_] = nodes[id_]._replace(role="replica", replica_of=primary)
-    silent = [nodes[id_].name for id_ in order if id_ not in answers]
+    shards = _shards(by_address, members, answers)
+    owned = {primary: members[primary].slots for primary in shards}
+    declared_slots = _slots_to_declare(owned, exact=exact_slots)
+    sizes = [len(ids) for ids in shards.values()]
+    max_unnamed_size = _max_unnamed_size(sizes)
+    common_closeness = _common_closeness(list(nodes.values()))
+    listed: list[Node] = []
+    silent = []
+    for number, (primary, ids) in enumerate(shards.items(), start=1):
+        slots = declared_slots[primary]
+        shard = [nodes[id_]._replace(slots=slots) for id_ in ids]
+        if _needs_name(shard, max_unnamed_size, common_closeness):
+            shard = [node._replace(shard=f"s{number}") for node in shard]
+        listed += shard
+        silent += [nodes[id_].name for id_ in ids if id_ not in answers]
     return Topology(
-        nodes=tuple(nodes[id_] for id_ in order),
-        replicas=_replicas_per_primary(nodes.values()),
-        slots="auto" if any(slots_by_primary.values()) else "none",
+        nodes=tuple(listed),
+        replicas=min(sizes) - 1,
+        slots="auto" if any(owned.values()) else "none",
         retire=tuple(RetireEntry(name=id_, id=id_) for id_ in gone),
         warnings=tuple(_warnings(silent, gone)),
     )
 
 
-def _in_shard_order(ids: Sequence[str], members: Mapping[str, Peer], roots: Mapping[str, str]) -> list[str]:
-    """Return `ids` grouped by shard. Shards are sorted by their slots, and each starts with its primary.
-
-    `roots` maps each member to the primary of its shard.
-    """
-    with_slots = [id_ for id_ in ids if members[id_].slots]
+def _shards(ids: Sequence[str], members: Mapping[str, Peer], answers: Answers) -> dict[str, list[str]]:
+    """Return `ids` grouped by their primary, which comes first. The shards are sorted by their slots."""
+    primaries = [id_ for id_ in ids if not members[id_].is_replica]
+    if not primaries:
+        primaries = [ids[0]]  # a topology needs a primary; `status` reports that this node is not one
+    with_slots = [id_ for id_ in primaries if members[id_].slots]
     with_slots.sort(key=lambda id_: members[id_].slots.ranges)
-    without_slots = [id_ for id_ in ids if not members[id_].slots]
-    rank = {id_: index for index, id_ in enumerate(with_slots + without_slots)}
+    without_slots = [id_ for id_ in primaries if not members[id_].slots]
+    shards = {id_: [id_] for id_ in with_slots + without_slots}
+    primary_of = {id_: peer.primary_id for id_, peer in members.items() if peer.primary_id in members}
+    without_primary = []
+    for id_ in ids:
+        root = root_primary(id_, primary_of)
+        if root not in shards:
+            without_primary.append(id_)
+        elif root != id_:
+            shards[root].append(id_)
+    # CLUSTER NODES does not record which shard a replaced primary was in. That shard has had an election
+    # since. Among several such shards, take the smallest and, on a tie, the one with the latest election.
+    promoted = [id_ for id_ in with_slots if id_ in answers and was_promoted(answers[id_][1])]
+    for id_ in without_primary:
+        elected_since = [primary for primary in promoted if members[primary].epoch > members[id_].epoch]
+        candidates = elected_since or with_slots or without_slots
+        successor = min(candidates, key=lambda primary: (len(shards[primary]), -members[primary].epoch))
+        shards[successor].append(id_)
+    return shards
 
-    def shard_then_role(id_: str) -> tuple[int, int]:
-        primary = roots[id_]
-        position_in_shard = 0 if id_ == primary else 1
-        return rank[primary], position_in_shard
 
-    return sorted(ids, key=shard_then_role)
+def _max_unnamed_size(sizes: Sequence[int]) -> int:
+    """Return how many nodes a shard without a name can have, given the sizes of all shards.
+
+    A rebalance lets shards differ by one replica. But enough extra nodes would count as another shard.
+    """
+    smallest = min(sizes)
+    extra_count = sizes.count(smallest + 1)
+    return smallest + 1 if extra_count < smallest else smallest
+
+
+def _needs_name(shard: Sequence[Node], max_unnamed_size: int, common_closeness: int) -> bool:
+    """Whether a rebalance could change a shard that has no name, now or after a failover."""
+    if len(shard) == 1:
+        return False
+    has_slots = shard[0].slots is not None  # without a name, they would pin the primary
+    has_extra_replicas = len(shard) > max_unnamed_size
+    would_be_separated = any(closeness(*pair) > common_closeness for pair in combinations(shard, 2))
+    return has_slots or has_extra_replicas or would_be_separated
+
+
+def _common_closeness(nodes: Sequence[Node]) -> int:
+    """Return the `closeness` that all nodes have, for example on one host. No rebalance can lower it."""
+    return min(closeness(nodes[0], node) for node in nodes)
+
+
+def _with_zones_behind_nat(nodes: dict[str, Node], local_ips: Mapping[str, str]) -> dict[str, Node]:
+    """Return the nodes, with their own IP addresses as zones if one address hides several hosts."""
+    hosts = {node.host for node in nodes.values()}
+    if len(hosts) > 1 or is_loopback(hosts.pop()) or len(set(local_ips.values())) < 2:
+        return nodes
+    return {id_: node._replace(zone=local_ips.get(id_)) for id_, node in nodes.items()}
 
 
 def describe_with_access(topology: Topology, views: Views, directory: Path) -> Topology:
-    """Describe the running cluster, keeping the names, zones, logins and TLS settings from `topology`.
+    """Describe the running cluster with its exact slots, and the names, zones, logins and TLS of `topology`.
 
     Each password is replaced with an environment variable. Relative paths are resolved against `directory`.
     """
@@ -118,7 +172,7 @@ def describe_with_access(topology: Topology, views: Views, directory: Path) -> T
             auth = auth._replace(password_file=absolute(auth.password_file))
         return node._replace(zone=zone, auth=auth)
 
-    running = describe_cluster(answers)
+    running = describe_cluster(answers, exact_slots=True)
     tls = topology.tls
     if tls:
         tls = tls._replace(ca=absolute(tls.ca), cert=absolute(tls.cert), key=absolute(tls.key))
@@ -196,27 +250,11 @@ def _custom_bus_port(peer: Peer, port: int) -> int | None:
     return None if peer.bus_port in (0, port + BUS_OFFSET) else peer.bus_port
 
 
-def _replicas_per_primary(nodes: Collection[Node]) -> int:
-    """Return how many replicas each primary has, or 0 if the numbers differ.
-
-    If a dead primary has been replaced, `nodes` has it as a replica without `replica_of`. Such a replica can
-    make up for a missing replica in any shard.
-    """
-    primaries = [node.name for node in nodes if node.role != "replica"]
-    if not primaries:
-        return 0
-    replica_counts = Counter(node.replica_of for node in nodes)
-    shard_size = len(nodes) // len(primaries)
-    average = shard_size - 1  # rounded down
-    # Only a primary above the average makes the numbers differ. Replaced primaries fill up the other shards.
-    is_uneven = any(replica_counts[name] > average for name in primaries)
-    return 0 if is_uneven else average
-
-
-def _slots_to_declare(owned: Mapping[str, Slots]) -> Mapping[str, Slots | None]:
+def _slots_to_declare(owned: Mapping[str, Slots], *, exact: bool) -> Mapping[str, Slots | None]:
     """Return the value of `slots` to write in the topology for each primary.
 
-    None means that the key is omitted. If the slots are evenly distributed, it is omitted for every owner.
+    None means that the key is omitted. Unless `exact`, it is omitted for every owner if the slots are evenly
+    distributed.
     """
     if not any(owned.values()):
         # The cluster has no slots. The topology says `slots: none` once, instead of on each node.
@@ -225,7 +263,7 @@ def _slots_to_declare(owned: Mapping[str, Slots]) -> Mapping[str, Slots | None]:
     equal_weights = {id_: 1.0 if slots else NO_SLOTS for id_, slots in owned.items()}
     complete = _without_gaps(owned)  # a topology must also give unassigned slots to some node
     moves_to_even_out = plan_moves(complete, equal_weights)
-    if moves_to_even_out:
+    if exact or moves_to_even_out:
         return complete
     # The slots are evenly distributed, so only the primaries without slots need the key (`slots: none`).
     return {id_: None if slots else NO_SLOTS for id_, slots in owned.items()}

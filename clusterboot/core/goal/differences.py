@@ -9,7 +9,6 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from itertools import chain
 
-from clusterboot.base.addresses import is_loopback
 from clusterboot.base.command_lines import REBALANCE, UP
 from clusterboot.base.slots import Slots
 from clusterboot.base.wording import count_of, join_few, join_words
@@ -25,6 +24,7 @@ from clusterboot.core.plan.placement import (
     few_primaries_warnings,
     place_nodes,
 )
+from clusterboot.core.plan.shared_domains import host_by_node
 from clusterboot.core.plan.shares import SlotsOrWeights, plan_moves, slot_shares
 from clusterboot.core.plan.steps import MoveSlots
 from clusterboot.errors import Kind, Problem, warning
@@ -65,19 +65,44 @@ def _weak_placement(situation: Situation) -> Iterator[Problem]:
 
 
 def _roles_differ(situation: Situation) -> Iterator[Problem]:
-    topology = situation.topology.without_leaving
+    topology = situation.as_written.without_leaving
     formats = situation.formats
     layouts = [situation.fresh]
     if formats:
         # The nodes run mixed versions, but the cluster may have been formed before they did. So also try the
         # layout that ignores versions, and use the layout that causes fewer warnings.
         layouts.append(place_nodes(topology))
+    # The roles in a new cluster say nothing about a cluster that was formed in another way. Nor do they
+    # matter if the topology says that any node of a shard may be its primary.
+    is_formed_from_file = any(_has_fresh_shards(situation.staying, fresh) for fresh in layouts)
+    if topology.named_shards or not is_formed_from_file:
+        layouts = [Placement(places={})]
     by_command = any("promoted_by_command" in view.info for view in situation.views.primaries)
     warnings_by_layout = [
         list(role_warnings(topology, fresh, situation.staying, formats, by_command=by_command))
         for fresh in layouts
     ]
     yield from min(warnings_by_layout, key=len)
+
+
+def _shards_split(situation: Situation) -> Iterator[Problem]:
+    """Yield a warning for each node of a named shard that is in another live shard than its primary."""
+    current = situation.staying
+    if situation.mid_failover:
+        return
+    for node in situation.topology.nodes:
+        name = node.name
+        primary = node.replica_of
+        if node.shard is None or primary is None or name not in current or primary not in current:
+            continue
+        live_shard = current[name].primary or name
+        right_shard = current[primary].primary or primary
+        if live_shard != right_shard:
+            message = f"{name} and {primary} have 'shard: {node.shard}', but are in different shards."
+            hint = f"'{REBALANCE}' moves {name}; or change the topology"
+            yield warning(
+                "replica-moved", message, name, peer=current[name].primary, hint=hint, kind=Kind.NOTE
+            )
 
 
 def _primary_count_differs(situation: Situation) -> Iterator[Problem]:
@@ -159,6 +184,7 @@ def _older_replicas(situation: Situation) -> Iterator[Problem]:
 _RULES: tuple[Callable[[Situation], Iterator[Problem]], ...] = (
     _weak_placement,
     _roles_differ,
+    _shards_split,
     _primary_count_differs,
     _fewer_replicas,
     _shares_differ,
@@ -190,7 +216,7 @@ def role_warnings(
         if primary is None or name in already_reported:
             continue
         if primary not in fresh.places:
-            continue  # a retiring primary has no place in the fresh layout
+            continue  # for example, a retiring primary
         swapped = fresh.places[primary].primary == name  # in a new cluster, `primary` would replicate `name`
         # Do not suggest swapping back after an upgrade. An upgrade promotes the node with the newer version,
         # and the node with the older version should not take over again.
@@ -204,6 +230,15 @@ def role_warnings(
                 hint = _after_roll_hint(hint)
             yield _failover_warning(fact, name, peer=primary, hint=hint)
     yield from majority_warnings
+
+
+def _has_fresh_shards(current: Places, fresh: Placement) -> bool:
+    """Whether the live shards are those of a new cluster, whichever of their nodes are the primaries."""
+    fresh_primary = {name: place.primary or name for name, place in fresh.places.items()}
+    for name, place in current.items():
+        if place.primary in fresh_primary and fresh_primary[place.primary] != fresh_primary[name]:
+            return False
+    return True
 
 
 def _after_roll_hint(failover_hint: str) -> str:
@@ -225,6 +260,8 @@ def _node_role_warnings(topology: Topology, node: Node, current: Places) -> Iter
             hint = f"run '{REBALANCE}' to make it a primary; or change its role in the topology"
             if not topology.primaries:
                 hint = f"{more_primaries_hint(topology, current)}, then {hint}"
+        elif place.primary in declared_primaries(topology):
+            hint = f"'{REBALANCE}' moves {name} to another shard; or list only one of the two as a primary"
         else:
             hint = f"'{REBALANCE}' swaps the roles back; or swap them in the topology"
         fact = f"{name} is a replica of {place.primary}, but the topology lists it as a primary"
@@ -238,7 +275,7 @@ def _node_role_warnings(topology: Topology, node: Node, current: Places) -> Iter
             f"{name} replicates {place.primary}, but the topology says {listed_primary}. It is left as it is."
         )
         hint = f"'{REBALANCE}' moves {name}; or change the topology"
-        yield warning("replica-moved", message, name, peer=place.primary, hint=hint)
+        yield warning("replica-moved", message, name, peer=place.primary, hint=hint, kind=Kind.NOTE)
     elif place.role == "primary" and listed_role == "replica":
         hint = f"'{REBALANCE}' swaps the roles or drains the node; or change the topology"
         fact = f"{name} is a primary, but the topology lists it as a replica"
@@ -253,6 +290,7 @@ def _majority_at_risk(
     To win an election, a replica needs votes from a majority of the primaries that serve slots.
     """
     nodes = {node.name: node for node in topology.nodes}
+    hosts = host_by_node(topology)
     # Ignore zones unless there are more than two. With two, one always has at least half of the primaries.
     zones_matter = len({node.zone for node in topology.nodes}) > 2
 
@@ -262,8 +300,8 @@ def _majority_at_risk(
         phrases = set()
         if zones_matter and node.zone is not None:
             phrases.add(f"in zone {node.zone}")
-        if not is_loopback(node.host):
-            phrases.add(f"on host {node.host}")
+        if name in hosts:
+            phrases.add(f"on host {hosts[name]}")
         return phrases
 
     primaries = {name for name, place in current.items() if place.role == "primary" and place.slots}

@@ -10,8 +10,10 @@ from collections.abc import Iterable, Mapping, Sequence
 from itertools import chain
 
 from clusterboot.core.goal.examine import Goal
+from clusterboot.core.goal.shard_roles import with_live_shard_roles
 from clusterboot.core.goal.situation import current_places
 from clusterboot.core.goal.stages import FRESH, balances_by_contents, final_target, next_target, plan_stages
+from clusterboot.core.goal.whole_shards import with_whole_shards
 from clusterboot.core.nodes.versions import mixed_formats
 from clusterboot.core.nodes.views import Views
 from clusterboot.core.plan.contents import SlotUsage
@@ -149,11 +151,13 @@ def _play_stages(
     done: list[Step] = []
     removal_pending = bool(topology.leaving or topology.gone)
     for _ in range(_MAX_STAGES):
-        final = final_target(topology, current, formats, rebalance=True)
+        with_roles = with_live_shard_roles(topology, current, formats)
+        final = final_target(with_roles, current, formats, rebalance=True)
+        final = with_whole_shards(with_roles, current, final, views)
         # As in a real run, one plan covers both the joining of new nodes and the first stage after that.
-        places = next_target(topology, current, final).places
+        places = next_target(with_roles, current, final).places
         # Pass no leavers. They only add steps that remove members, and such steps change no place.
-        stages = plan_stages(topology, current, final, leavers=(), views=views, contents=contents)
+        stages = plan_stages(with_roles, current, final, leavers=(), views=views, contents=contents)
         if stages:
             # Apply only the next stage, and then plan again. Failovers are applied all at once instead: each
             # is a stage of its own, and planning after each would be slow for hundreds of shards. The run's

@@ -13,7 +13,14 @@ from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
 
 from clusterboot.base.slots import ALL_SLOTS, NO_SLOTS, SLOT_COUNT, union
-from clusterboot.core.plan.placement import Place, Places, declared_primaries, declared_role, primary_count
+from clusterboot.core.plan.placement import (
+    Place,
+    Places,
+    declared_primaries,
+    declared_role,
+    new_shard_primaries,
+    primary_count,
+)
 from clusterboot.core.plan.spread import pick_evenly
 from clusterboot.topology import Node, Topology
 
@@ -22,7 +29,8 @@ def additional_primaries(topology: Topology, current: Places, shards: int) -> li
     """Return the replicas that the topology lists as primaries and that can each start a new shard.
 
     `shards` is the current number of shards, which limits how many shards can be added. A replica is left out
-    if the topology gives it most of its primary's slots. Such a replica should take over by failover instead.
+    if the topology gives it most of its primary's slots, or if its named shard needs a new primary. Such a
+    replica should take over by failover instead.
     """
     if not topology.primaries:
         return []
@@ -31,6 +39,7 @@ def additional_primaries(topology: Topology, current: Places, shards: int) -> li
     room = primary_count(topology) - shards - joining_count
     if room <= 0:
         return []
+    may_stay_primary = {node.name for node in topology.nodes if declared_role(node) != "replica"}
     names = []
     for node in topology.nodes:
         if node.name not in declared or node.name not in current:
@@ -40,7 +49,8 @@ def additional_primaries(topology: Topology, current: Places, shards: int) -> li
             served = current[primary].slots
             assigned_to_replica = served & (node.slots or NO_SLOTS)
             gets_most_slots = len(assigned_to_replica) > len(served) / 2
-            if not gets_most_slots:
+            is_needed = node.shard is not None and primary not in may_stay_primary
+            if not gets_most_slots and not is_needed:
                 names.append(node.name)
     return names[:room]
 
@@ -56,12 +66,14 @@ def surplus_primaries(
     """
     declared = declared_primaries(topology)
     to_promote = _replicas_to_promote(topology, current, successors)
-    too_many = len(successors) + len(to_promote) - primary_count(topology)  # negative if there are too few
+    new_shards = new_shard_primaries(topology, current)
+    # This is negative if there are too few.
+    too_many = len(successors) + len(to_promote) + len(new_shards) - primary_count(topology)
     # A primary may be demoted only if the topology does not list its successor as a primary.
     undeclared = [name for name, successor in successors.items() if successor not in declared]
     # If the topology lists a new node as a primary, a primary without slots is demoted to make room for it.
     # This happens even if the topology does not set `primaries`.
-    joining_count = len(declared - current.keys())
+    joining_count = len(declared - current.keys() - new_shards)
     too_many_once_joined = max(0, too_many + joining_count)
     demote_count = min(joining_count, too_many_once_joined)
     if topology.primaries:

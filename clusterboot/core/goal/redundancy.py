@@ -11,14 +11,15 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 
-from clusterboot.base.addresses import is_loopback
 from clusterboot.base.command_lines import REBALANCE
 from clusterboot.base.slots import allot_slots, union
 from clusterboot.base.wording import count_of, inflect, join_few
 from clusterboot.core.goal.forecast import fixed_places
 from clusterboot.core.goal.primaries import primaries_value
+from clusterboot.core.goal.shard_roles import with_live_shard_roles
 from clusterboot.core.goal.stages import FRESH, final_target, slots_owned_and_wanted
 from clusterboot.core.plan.placement import Place, Places
+from clusterboot.core.plan.shared_domains import host_by_node
 from clusterboot.core.results import Forecast
 from clusterboot.errors import Kind, Problem, warning
 from clusterboot.topology import Node, Topology
@@ -112,8 +113,7 @@ def _single_point_of_failure(topology: Topology, before: Places, after: Places) 
     if len(replicas) < _MIN_PRIMARIES or not all(replicas.values()):
         return None  # the other rules name the cause
     zones = {node.name: node.zone for node in topology.nodes if node.zone}
-    hosts = {node.name: node.host for node in topology.nodes if not is_loopback(node.host)}
-    for kind, domains in (("zone", zones), ("host", hosts)):
+    for kind, domains in (("zone", zones), ("host", host_by_node(topology))):
         all_known = all(name in domains for name in before)
         if not all_known:
             continue
@@ -204,7 +204,7 @@ def _satisfies(rule: _Rule, edited: Topology, before: Places, after: Places, *, 
     """
     staying = edited.without_leaving
     if edited.primaries:
-        nearest_valid = primaries_value(staying, edited.primaries)
+        nearest_valid = primaries_value(with_live_shard_roles(staying, after, formats={}), edited.primaries)
         if nearest_valid != edited.primaries:
             return False
     if_edited_before = _outcome(edited, before)
@@ -243,6 +243,7 @@ def _describe_edit(topology: Topology, edited: Topology) -> str:
 def _outcome(topology: Topology, places: Places) -> Places:
     """Return the places that --rebalance aims for, or an empty dict if it cannot assign all slots."""
     current = fixed_places(topology, places)
+    topology = with_live_shard_roles(topology, current, formats={})
     final = final_target(topology, current, formats={}, rebalance=True)
     _, wanted = slots_owned_and_wanted(topology, current, final)
     if not wanted:

@@ -173,15 +173,22 @@ def _unpromotable_replicas(situation: Situation) -> Iterator[Problem]:
     if not situation.rebalance:
         return
     declared = declared_primaries(situation.topology.without_leaving)
+    listed_as_primary = declared_primaries(situation.as_written)
     for name in situation.final.placement.primary_of:  # the nodes that end up as replicas
         if name in declared and name in situation.current:
             primary = situation.current[name].primary
+            if name in listed_as_primary:
+                listing = "is listed as a primary"
+                key = "role"
+            else:
+                listing = "has a shard of its own"
+                key = "'shard'"
             message = (
-                f"{name} is listed as a primary in the topology, but is a replica of {primary}. There is no "
-                "primary that it could replace."
+                f"{name} {listing} in the topology, but is a replica of {primary}. There is no primary that "
+                "it could replace."
             )
             edit = more_primaries_hint(situation.topology.without_leaving, situation.staying)
-            hint = f"{edit}, then rerun the same command; or change its role in the topology"
+            hint = f"{edit}, then rerun the same command; or change its {key} in the topology"
             yield refusal("role-out-of-reach", message, name, peer=primary, hint=hint)
 
 
@@ -301,8 +308,12 @@ def _fewest_replicas(situation: Situation, at_end: Counter[str]) -> dict[str, in
     current = situation.current
     # A shard may have fewer replicas midway than at the end. Its promoted replicas leave first, and other
     # replicas join the shard only afterward.
-    midway = Counter(place.primary for name, place in current.items() if name not in final.promoted)
-    losing_replicas = {current[name].primary for name in final.promoted}
+    promoted = set(final.promoted)
+    for old, new in final.successors.items():
+        if new in current and current[new].primary != old:
+            promoted.add(new)  # it takes over another shard
+    midway = Counter(place.primary for name, place in current.items() if name not in promoted)
+    losing_replicas = {current[name].primary for name in promoted}
     fewest: dict[str, int] = {}
     for node in situation.topology.without_leaving.nodes:
         name = node.name

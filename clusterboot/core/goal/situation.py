@@ -9,7 +9,9 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 from clusterboot.base.slots import union
+from clusterboot.core.goal.shard_roles import with_live_shard_roles
 from clusterboot.core.goal.stages import balances_by_contents, final_target, next_target, plan_stages
+from clusterboot.core.goal.whole_shards import with_whole_shards
 from clusterboot.core.nodes.lost_primaries import successor_of
 from clusterboot.core.nodes.versions import mixed_formats
 from clusterboot.core.nodes.views import Peer, View, Views
@@ -23,6 +25,8 @@ from clusterboot.topology import Topology
 
 class Situation:
     """The current and planned places of all nodes. A place is a node's role, primary and slots.
+
+    `topology` is `as_written` with a role for each node of a named shard.
 
     `current` has the current places. `fresh` is the layout that fresh nodes would get. `target` is the layout
     to reach next, and `final` is the final layout. `stages` has the steps that `--rebalance` takes from
@@ -42,13 +46,17 @@ class Situation:
         rebalance: bool = False,
     ) -> None:
         """Compare the topology with a view of every node; `contents` describes all slots, if known."""
-        self.topology = topology
+        self.as_written = topology
         self.views = views
         self.contents = contents
         self.rebalance = rebalance
         self.formats = mixed_formats(views)
         self.current, self.orphans = current_places(topology, views)
+        topology = with_live_shard_roles(topology, self.current, self.formats)
+        self.topology = topology
         self.final = final_target(topology, self.current, self.formats, rebalance=rebalance)
+        if rebalance:
+            self.final = with_whole_shards(topology, self.current, self.final, views)
         self.fresh = place_nodes(topology.without_leaving, formats=self.formats)
         self.target = next_target(topology, self.current, self.final)
         self.stages: tuple[tuple[Step, ...], ...] = ()

@@ -12,7 +12,7 @@ Once all nodes agree on the result of a stage, the next stage is planned from a 
 be kept between stages.
 
 There are two target layouts. The final target has the topology's roles and members. The next target is
-reached before the stages begin: live nodes stay as they are, and new nodes go straight to their final places.
+reached before the stages begin: live nodes stay as they are, and new nodes go straight to their final shards.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from typing import NamedTuple
 from clusterboot.base.slots import ALL_SLOTS, NO_SLOTS, SLOT_COUNT, Slots, union
 from clusterboot.core.goal.primaries import additional_primaries, spare_replicas, surplus_primaries
 from clusterboot.core.nodes.versions import RdbFormats, rdb_readable
-from clusterboot.core.nodes.views import View, Views
+from clusterboot.core.nodes.views import Views
 from clusterboot.core.plan.contents import SlotUsage, moves_by_contents
 from clusterboot.core.plan.placement import (
     Place,
@@ -68,6 +68,8 @@ def final_target(topology: Topology, current: Places, formats: RdbFormats, *, re
 
     With `rebalance`, a replica also replaces a primary if the topology swaps their roles, even if the two are
     in different shards. In addition, the number of primaries changes to match the topology.
+
+    The topology's named shards must already have roles (`shard_roles`).
     """
     staying = topology.without_leaving
     ineligible = set(topology.leaving)
@@ -222,10 +224,14 @@ def _ranked_successions(
     declared = declared_primaries(topology.without_leaving)
     replica_counts = Counter(place.primary for place in current.values())
     undeclared = [name for name, place in current.items() if place.role == "primary" and name not in declared]
+    planned = fresh_primaries(topology.without_leaving, formats) if outgoing else set()
     ranks: dict[tuple[str, str], tuple[int, ...]] = {}
     for replica, current_primary in candidates.items():
         is_declared = replica in declared
-        replaceable = undeclared if rebalance and is_declared else outgoing
+        has_named_shard = nodes[replica].shard is not None
+        replaceable = outgoing
+        if rebalance and is_declared and not has_named_shard:
+            replaceable = undeclared
         for primary in replaceable:
             same_shard = primary == current_primary
             slots = current[primary].slots
@@ -245,12 +251,14 @@ def _ranked_successions(
             # The lowest rank is the best, and False is lower than True. So this prefers, in order:
             ranks[replica, primary] = (
                 not is_declared,  # a replica that the topology lists as a primary
+                has_named_shard and not same_shard,  # for a named shard, its own primary
                 -len(assigned_slots),  # the primary with the most slots that are assigned to the replica
                 nodes[primary].replica_of != replica,  # a primary whose `replica_of` names the replica
                 primary in dispensable,  # a primary that needs a replacement
                 not same_shard,  # the replica's own primary
                 replica in topology.barred,  # a replica without cluster-replica-no-failover
                 other_replicas,  # the primary with the fewest other replicas
+                replica not in planned,  # a primary of the fresh layout, which spreads them over the hosts
             )
     return sorted(ranks, key=lambda pair: ranks[pair])
 
@@ -287,7 +295,7 @@ def _spread_replicas(topology: Topology, placed: Placement, formats: RdbFormats)
 
 
 def next_target(topology: Topology, current: Places, final: FinalTarget) -> Placement:
-    """Return the next target: existing nodes keep their places, and new nodes go to their final places."""
+    """Return the next target: existing nodes keep their places, and new nodes go to their final shards."""
     served = union(place.slots for place in current.values())
     at_end = final.placement.places
     predecessors = {new: old for old, new in final.successors.items()}
@@ -306,6 +314,8 @@ def next_target(topology: Topology, current: Places, final: FinalTarget) -> Plac
             place = current[name]
         elif name in topology.leaving:
             place = FRESH
+        elif name in predecessors:
+            place = Place("replica", predecessors[name])  # a new node syncs before it takes over
         else:
             place = at_end[name]
             if place.primary is not None:
@@ -332,8 +342,12 @@ def plan_stages(
 
     If slots are balanced by their contents but `contents` is not yet known, the plan ends before slots move.
     """
-    # A successor can take over only if it already replicates the primary that it replaces.
-    ready = {old: new for old, new in final.successors.items() if current[new].primary == old}
+    # A successor can take over only if it already replicates the primary that it replaces. A new node does so
+    # before the stages begin.
+    ready = {}
+    for old, new in final.successors.items():
+        if new not in current or current[new].primary == old:
+            ready[old] = new
     failovers = [Failover(node=new, peer=old) for old, new in ready.items() if current[old].slots]
     stages: list[Sequence[Step]] = [[failover] for failover in failovers]  # each is a stage of its own
     syncs = [Replicate(node=new, primary=old) for old, new in final.successors.items() if old not in ready]
@@ -361,10 +375,10 @@ def plan_stages(
     if moves:
         dead = [leaver for leaver in leavers if _must_go_before_moves(leaver, views)]
     other_leavers = [leaver for leaver in leavers if leaver not in dead]
-    stages.append(_forget_steps(views.values(), dead))
+    stages.append(_forget_steps(dead, final, views))
     stages.extend(_move_stages(moves, owned, final.drained))
     stages.append(after_moves)
-    stages.append(_retire_steps(topology, other_leavers, views))
+    stages.append(_retire_steps(other_leavers, final, views))
     return _without_empty(stages)
 
 
@@ -480,24 +494,31 @@ def slots_owned_and_wanted(
     return owned, wanted
 
 
-def _retire_steps(topology: Topology, leavers: Sequence[Leaver], views: Views) -> tuple[Step, ...]:
+def _retire_steps(leavers: Sequence[Leaver], final: FinalTarget, views: Views) -> tuple[Step, ...]:
     """Return the steps that remove the retiring members.
 
-    First, all nodes that stay FORGET them. Immediately afterward, the retiring members that can be queried
-    are RESET, replicas first.
+    First, all nodes FORGET them. Immediately afterward, the retiring members that can be queried are RESET,
+    replicas first.
     """
-    staying = [views[node.name] for node in topology.without_leaving.nodes]
     replicas = [leaver for leaver in leavers if leaver.replica]
     primaries = [leaver for leaver in leavers if not leaver.replica]
     resets = [Reset(leaver.name, id=leaver.id) for leaver in replicas + primaries if leaver.node is not None]
-    return (*_forget_steps(staying, leavers), *resets)
+    return (*_forget_steps(leavers, final, views), *resets)
 
 
-def _forget_steps(members: Collection[View], leavers: Iterable[Leaver]) -> list[Forget]:
+def _forget_steps(leavers: Iterable[Leaver], final: FinalTarget, views: Views) -> list[Forget]:
+    """Return a FORGET for each node that will know a retiring member by then. Retiring nodes forget too."""
     steps = []
     for leaver in leavers:
-        for view in members:
-            if view.line_for(leaver.id) is not None:
+        is_listed = bool(views.lines_about(leaver.id))
+        for view in views.values():
+            is_new = len(view.peers) == 1
+            will_know_it = view.line_for(leaver.id) is not None or (is_new and is_listed)
+            stays = view.name in final.placement.places
+            keeps_following = not stays and leaver.name not in final.successors
+            # A node cannot forget itself or its own primary.
+            is_its_primary = view.me.primary_id == leaver.id and keeps_following
+            if will_know_it and view.id != leaver.id and not is_its_primary:
                 steps.append(Forget(node=view.name, peer=leaver.name, id=leaver.id))
     return steps
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Container, Iterable, Sequence
 
 from clusterboot.base.addresses import Endpoint, is_loopback_address
@@ -11,7 +12,7 @@ from clusterboot.core.nodes.views import Peer, View
 from clusterboot.core.observe.look import look_at
 from clusterboot.errors import NodeFailed, Problem
 from clusterboot.topology import Node
-from clusterboot.wire.ask import Asker, now
+from clusterboot.wire.ask import Asker, as_text, ask_all, now
 
 
 async def discover(seed: Node, fleet: Asker, seconds: float, *, wait: float = 0.0) -> Answers:
@@ -31,6 +32,21 @@ async def discover(seed: Node, fleet: Asker, seconds: float, *, wait: float = 0.
     answers, _silent = await reach_members(fleet, seed.host, [seed_view], until=until)
     # Include the seed itself, because it may be reachable only at the address that was given.
     return {seed_view.id: (Endpoint(seed.host, seed.port), seed_view), **answers}
+
+
+async def read_local_ips(fleet: Asker, answers: Answers) -> dict[str, str]:
+    """Return the IP address at which each member has accepted the connection, by ID, if it says so.
+
+    Behind NAT, that is not the address that was dialed.
+    """
+    id_by_name = {view.name: id_ for id_, (_, view) in answers.items()}
+    replies, _away = await ask_all(id_by_name, lambda name: fleet.ask(name, ("CLIENT", "INFO")))
+    ips = {}
+    for name, [client_info] in replies.items():
+        local_address = re.search(r" laddr=\[?([0-9a-f.:]+)\]?:\d+ ", as_text(client_info))
+        if local_address:
+            ips[id_by_name[name]] = local_address[1]
+    return ips
 
 
 async def reach_members(

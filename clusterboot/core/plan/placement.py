@@ -21,9 +21,11 @@ from clusterboot.base.slots import NO_SLOTS, Slots, allot_slots, split_by_weight
 from clusterboot.base.wording import count_of, join_few, join_words
 from clusterboot.core.nodes.versions import RdbFormats, rdb_readable
 from clusterboot.core.plan import spread
+from clusterboot.core.plan.named_shards import with_fresh_shard_roles
 from clusterboot.core.plan.shared_domains import shared_domain_warnings
 from clusterboot.errors import Kind, Problem, warning
 from clusterboot.topology import Node, Role, Topology
+from clusterboot.topology.model import implied_shard_count
 
 # With mixed versions, how many candidate sets of primaries are compared. Each set costs a full placement.
 _MAX_CHOICES = 3
@@ -74,6 +76,7 @@ def place_nodes(
     if topology.slots == "none":
         # A mesh only: no slots, no replicas and no warnings.
         return Placement({node.name: current.get(node.name, Place("primary")) for node in topology.nodes})
+    topology = with_fresh_shard_roles(topology, formats)  # changes nothing if its shards already have roles
     # The "planned" primaries and replicas are what fresh nodes would get. `current` takes precedence.
     planned = fresh_primaries(topology, formats)
     primaries = _live_primaries(topology, current, planned, formats) if current else planned
@@ -106,8 +109,8 @@ def primary_count(topology: Topology) -> int:
     """Return how many primaries the topology asks for, including those with `slots: none`.
 
     If the topology sets `primaries`, that number applies, plus the nodes with `slots: none`. Otherwise, if
-    every node has a role, the declared primaries are counted. Otherwise, the result is
-    `nodes // (1 + replicas)`. A node that is declared as a replica never counts.
+    every node has a role, the declared primaries are counted. Otherwise, the number follows from `replicas`.
+    A node that is declared as a replica never counts. Named shards must already have roles.
     """
     nodes = topology.nodes
     eligible = [node for node in nodes if declared_role(node) != "replica"]
@@ -116,14 +119,20 @@ def primary_count(topology: Topology) -> int:
         return min(topology.primaries + len(slotless), len(eligible))
     if all(declared_role(node) for node in nodes):
         return len(eligible)
-    return min(len(nodes) // (1 + topology.replicas), len(eligible))
+    implied = implied_shard_count([node.shard for node in nodes], topology.replicas)
+    if topology.named_shards:
+        implied = max(implied, len(declared_primaries(topology)))  # the shards' sizes may differ
+    return min(implied, len(eligible))
 
 
 def declared_role(node: Node) -> Role | None:
-    """Return the role that the topology gives a node, either explicitly or via `replica_of` or `slots`."""
+    """Return the role that the topology gives a node, either explicitly or via `replica_of` or `slots`.
+
+    The `slots` of a named shard imply no role.
+    """
     if node.replica_of is not None:
         return "replica"
-    if node.role is None and node.slots is not None:
+    if node.role is None and node.slots is not None and node.shard is None:
         return "primary"
     return node.role
 
@@ -132,6 +141,12 @@ def declared_primaries(topology: Topology) -> set[str]:
     """Return the nodes that the topology declares as primaries, via `role`, `slots` or a `replica_of`."""
     declared = {node.name for node in topology.nodes if declared_role(node) == "primary"}
     return declared | {node.replica_of for node in topology.nodes if node.replica_of}
+
+
+def new_shard_primaries(topology: Topology, current: Places) -> set[str]:
+    """Return the primaries of the named shards that do not exist yet, given a topology with their roles."""
+    primaries = {node.name for node in topology.nodes if node.shard is not None and node.role == "primary"}
+    return primaries - current.keys()
 
 
 def fresh_primaries(topology: Topology, formats: RdbFormats) -> set[str]:
@@ -167,6 +182,7 @@ def _live_primaries(topology: Topology, current: Places, planned: set[str], form
     `planned` holds the primaries that would be chosen if all nodes were fresh. They are preferred.
     """
     existing = {name for name, place in current.items() if place.role == "primary"}
+    existing |= new_shard_primaries(topology, current)  # a named shard never waits for a vacancy
     named_as_primary = {node.replica_of for node in topology.nodes if node.replica_of}
     # Unlike `declared_primaries`, this includes the nodes that are declared as replicas.
     declared = {node.name for node in topology.nodes if node.name in named_as_primary or declared_role(node)}
@@ -185,7 +201,7 @@ def _live_primaries(topology: Topology, current: Places, planned: set[str], form
         return was_replaced, is_undeclared, is_unplanned
 
     candidates.sort(key=drawbacks)
-    free = [node for node in candidates if node.name not in current]
+    free = [node for node in candidates if node.name not in current and node.name not in existing]
     vacancies = max(0, primary_count(topology) - len(existing))
     preferred = free[:vacancies]
     options = [existing | {node.name for node in preferred}]

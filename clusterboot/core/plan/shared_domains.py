@@ -49,18 +49,37 @@ def rebalance_hint(
     return f"run '{REBALANCE}' to separate {which}"
 
 
-def _shared_domain(replica: Node, primary: Node) -> str | None:
+def host_by_node(topology: Topology) -> dict[str, str]:
+    """Return the host of each node, by name. Nodes on a loopback address are left out.
+
+    If all nodes have the same address, it may be that of a NAT in front of several hosts. A node's host is
+    then the address that it announces. A node with a zone is left out, because its zone says more.
+    """
+    hosts = {node.name: node.host for node in topology.nodes}
+    has_one_address = len(set(hosts.values())) == 1
+    for node in topology.nodes:
+        if is_loopback(node.host):
+            del hosts[node.name]
+        elif has_one_address and node.announce:
+            hosts[node.name] = node.announce.host
+        elif has_one_address and node.zone is not None:
+            del hosts[node.name]
+    return hosts
+
+
+def _shared_domain(replica: Node, primary: Node, hosts: Mapping[str, str]) -> str | None:
     """Return "zone", "host" or None. Nodes that share both a zone and a host count only under "zone"."""
     if replica.zone is not None and replica.zone == primary.zone:
         return "zone"
-    if replica.host == primary.host and not is_loopback(replica.host):
+    if replica.name in hosts and hosts[replica.name] == hosts.get(primary.name):
         return "host"
     return None
 
 
 def _replicas_sharing(domain: str, topology: Topology, primary_of: Mapping[str, str]) -> list[str]:
+    hosts = host_by_node(topology)
     pairs = _pairs(topology, primary_of)
-    return [replica.name for replica, primary in pairs if _shared_domain(replica, primary) == domain]
+    return [replica.name for replica, primary in pairs if _shared_domain(replica, primary, hosts) == domain]
 
 
 def _pairs(topology: Topology, primary_of: Mapping[str, str]) -> list[tuple[Node, Node]]:
@@ -77,21 +96,38 @@ def _pairs(topology: Topology, primary_of: Mapping[str, str]) -> list[tuple[Node
 def _unpin_hint(
     domain: str, topology: Topology, primary_of: Mapping[str, str], formats: RdbFormats
 ) -> str | None:
-    """Return the hint to remove `replica_of`, or None if that would not separate all the replicas.
+    """Return the hint to unpin replicas, or None if that would not separate all of them.
 
-    A replica with `replica_of` is pinned: a rebalance does not give it another primary.
+    A replica with `replica_of` or `shard` is pinned: a rebalance does not move it to another shard.
     """
     pairs = _pairs(topology, primary_of)
-    pinned = [replica.name for replica, _ in pairs if replica.replica_of]
+    pinned = [replica for replica, _ in pairs if replica.replica_of]
     if not pinned:
         return None
     primaries = [node for node in topology.nodes if node.name not in primary_of]
     # Each replica's primary after a rebalance in which no replica is pinned.
     best_primary_of = improved_pairs(pairs, primaries, fixed=Counter(), formats=formats)
-    moved = [name for name in pinned if best_primary_of[name] != primary_of[name]]
+    moved = [node for node in pinned if best_primary_of[node.name] != primary_of[node.name]]
     if not moved or _replicas_sharing(domain, topology, best_primary_of):
         return None
-    return f"replace 'replica_of' with 'role: replica' for {join_words(moved)}, then run '{REBALANCE}'"
+    edits = []
+    if names := [node.name for node in moved if node.shard is None]:
+        edits.append(f"replace 'replica_of' with 'role: replica' for {join_words(names)}")
+    if in_shards := [node for node in moved if node.shard is not None]:
+        edits.append(_leave_shard_edit(in_shards, topology))
+    return f"{', '.join(edits)}, then run '{REBALANCE}'"
+
+
+def _leave_shard_edit(replicas: list[Node], topology: Topology) -> str:
+    names = join_words([node.name for node in replicas])
+    if topology.replicas:
+        edit = f"remove 'shard' from {names}"
+    else:  # a node without a role would count as one more primary
+        edit = f"replace 'shard' with 'role: replica' for {names}"
+    shards = {node.shard for node in replicas}
+    if any(node.slots is not None for node in topology.nodes if node.shard in shards):
+        edit += ", keep 'slots' only on the nodes that stay in the shard"
+    return edit
 
 
 def _replace_hint(domain: str, replicas: list[str]) -> str:

@@ -9,6 +9,7 @@ from contextlib import AsyncExitStack, suppress
 
 from clusterboot import events
 from clusterboot.base.addresses import Endpoint
+from clusterboot.base.causes import Cause
 from clusterboot.core.control.act import Actor
 from clusterboot.core.control.boost import Boost
 from clusterboot.core.control.lock import cluster_lock, find_other_run
@@ -238,9 +239,13 @@ async def look_again(run: Run) -> Views:
             already_away = run.members.away  # retiring members only; all listed nodes have answered
             gone = run.rebalance.gone
             members, views = await find_members(run.fleet, listed, look.views, away=already_away, gone=gone)
-            # If a retiring member has just stopped answering, wait for it like any other node.
+            if members.leaving.removal_refusals and already_away:
+                # Other nodes see a retiring member that did not answer before, so it may be back.
+                members, views = await find_members(run.fleet, listed, look.views, gone=gone)
+            # If a retiring member has just stopped answering, or is loading, wait for it like any other node.
             newly_away = members.away - already_away
-            if not newly_away:
+            is_loading = any(problem.cause is Cause.LOADING for problem in members.leaving.removal_refusals)
+            if not newly_away and not is_loading:
                 run.members = members
                 return views
         # A listed node or a retiring member is away, so report this look and try again. Keep the last views
@@ -291,7 +296,7 @@ def accept_goal(run: Run, goal: Goal, *, stuck: bool = False) -> Goal:
     raise_problems(mid_run_problems(expected_ids, views, goal.refusals, acted=bool(run.actor.done)))
     # This comes after the refusals, because a refused run gives up no redundancy.
     if is_first and run.rebalance.has_work(goal):
-        warn_about_redundancy(run, run.topology, forecast_for(run, goal))
+        _warn_about_outcome(run, goal)
     warnings = run.rebalance.unfixed(goal.warnings)
     if any(problem.kind is Kind.FEW_PRIMARIES for problem in run.given_up):
         # Drop the goal's warning about too few primaries, because `run.given_up` already has one.
@@ -333,6 +338,14 @@ def forecast_for(run: Run, goal: Goal) -> Forecast:
     leavers = run.members.leaving.leavers
     contents = run.rebalance.contents
     return forecast_run(run.topology, goal, leavers, contents, rebalance=run.rebalance.has_stages)
+
+
+def _warn_about_outcome(run: Run, goal: Goal) -> None:
+    from clusterboot.core.goal.pins import pin_warnings
+
+    forecast = forecast_for(run, goal)
+    warn_about_redundancy(run, run.topology, forecast)
+    run.warn(pin_warnings(run.topology, forecast, goal.views))
 
 
 def warn_about_redundancy(run: Run, topology: Topology, forecast: Forecast) -> None:

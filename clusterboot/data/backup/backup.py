@@ -10,6 +10,7 @@ A backup does not change any node's settings.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Sequence
 from datetime import UTC, datetime
 from pathlib import Path
@@ -24,6 +25,7 @@ from clusterboot.data.results import BackupResult
 from clusterboot.data.session import Session, run_all
 from clusterboot.data.shards import look_at_shards, refuse_moving_slots, replicas_of, slot_owners
 from clusterboot.errors import Refused
+from clusterboot.topology import Auth, Topology
 from clusterboot.topology.writer import live_cluster_yaml
 
 
@@ -46,7 +48,7 @@ async def backup(session: Session, directory: NewBackup) -> BackupResult:
         await run_all([*transfers, confirmation, reporting])
     shards = tuple(snapshot.manifest_entry() for snapshot in snapshots)
     topology = describe_with_access(session.topology, views, Path.cwd())
-    text = live_cluster_yaml(topology, source=topology.nodes[0].address, tls=topology.tls)
+    text = live_cluster_yaml(topology, topology.nodes[0].address, _common_auth(topology), topology.tls)
     listing = manifest.dumps(created, shards)
     # The files get their final names in this order, and the manifest must be the last.
     directory.finish({manifest.TOPOLOGY_FILE: text, manifest.MANIFEST_FILE: listing})
@@ -56,6 +58,15 @@ async def backup(session: Session, directory: NewBackup) -> BackupResult:
         seconds=session.deadline.elapsed,
         warnings=tuple(session.warnings),
     )
+
+
+def _common_auth(topology: Topology) -> Auth | None:
+    """Return the login that most nodes have, or None if any node has none."""
+    logins = Counter(node.auth for node in topology.nodes)
+    if None in logins:
+        return None
+    [(auth, _count)] = logins.most_common(1)
+    return auth
 
 
 async def _confirm_slots(session: Session, snapshots: Sequence[Snapshot], before: Views) -> None:

@@ -17,6 +17,7 @@ from clusterboot.core.control.write_disks import wait_for_aof
 from clusterboot.core.goal.examine import Goal
 from clusterboot.core.goal.forecast import apply_steps
 from clusterboot.core.goal.stages import balances_by_contents
+from clusterboot.core.goal.whole_shards import with_synced_successors
 from clusterboot.core.keys.functions import copy_functions
 from clusterboot.core.keys.unserved_keys import count_unserved_keys
 from clusterboot.core.nodes.memory import without_keys
@@ -235,16 +236,17 @@ class Rebalance(NoRebalance):
             else:
                 # Record empty contents. This run then balances by slot count, even if clients start writing.
                 self.contents = SlotUsage(by=run.topology.balance, keys={})
+        views = with_synced_successors(goal.views, chain(*goal.stages))
         moves = _move_steps(chain(*goal.stages))
         if moves:
             receiving = _receiving_nodes(moves, goal, run.topology.leaving)
             raise_problems(await failed_save_refusals(run.fleet, receiving))
             detaches = _detach_steps(chain(*goal.stages))
             detached = {step.node: without_keys(goal.views[step.node]) for step in detaches}
-            views_after_detach = goal.views.with_views(detached)
+            views_after_detach = views.with_views(detached)
             self.planned_moves = await measure_moves(run.fleet, moves, views_after_detach, self.contents)
         if goal.stages:
-            await check_new_owners(run, forecast_for(run, goal).steps, goal.views)
+            await check_new_owners(run, forecast_for(run, goal).steps, views)
         return goal
 
     async def finish_half_moved(self) -> None:
@@ -393,6 +395,8 @@ class Rebalance(NoRebalance):
             has_counting_failed = unserved_keys is None
             if has_counting_failed or unserved_keys:
                 return await self._settle(goal, unserved_keys)
+        if self._has_lost_member_returned(goal.views):
+            return await poll_goal(run)  # it has to be reset too, not only forgotten
         if isinstance(stage[0], Forget | Reset):
             run.report(Phase("retire", describe_stage(stage)))
         else:
@@ -429,6 +433,12 @@ class Rebalance(NoRebalance):
             return await self._settle(goal)
         return goal
 
+    def _has_lost_member_returned(self, views: Views) -> bool:
+        """Whether any node sees a retiring member that did not answer when the stages were planned."""
+        silent_ids = {leaver.id for leaver in self._run.members.leaving.leavers if leaver.node is None}
+        silent_ids -= self.gone
+        return any(line.healthy and line.id in silent_ids for line in views.lines)
+
     def _record_remaining_work(self, stages: Sequence[Sequence[Step]], moved: int) -> None:
         """Record what is left if the run ends here. The first of `stages` has moved `moved` slots."""
         self.unfinished = unfinished_problem(stages, moved)
@@ -453,6 +463,7 @@ class Rebalance(NoRebalance):
         # Check the new owners again, because earlier stages may have taken hours.
         await check_new_owners(run, stage, views)
         if isinstance(first_step, Failover):
+            self.planned_moves = ()  # the new primary may have been empty when they were measured
             await fail_over(run.fleet, run.actor, first_step, views, self._report_waiting)
         elif isinstance(first_step, Detach):
             detaches = _detach_steps(stage)

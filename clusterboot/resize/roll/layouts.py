@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from clusterboot.base.slots import NO_SLOTS, Slots
+from clusterboot.core.goal.shard_roles import with_live_shard_roles
+from clusterboot.core.goal.situation import current_places
 from clusterboot.core.nodes.views import Views
 from clusterboot.topology import Role, Topology
 
@@ -15,6 +17,8 @@ def with_emptied_primary(topology: Topology, views: Views, name: str | None) -> 
     If `name` is None, all primaries get the slots from the topology file again.
     """
     replicas = {replica for replica, view in views.items() if view.me.is_replica}
+    current, _orphans = current_places(topology, views)
+    topology = with_live_shard_roles(topology, current, formats={})  # gives a shard's slots to its primary
     # If the topology assigns slots to a node that is currently a replica, distribute all slots evenly.
     replica_has_slots = any(node.slots and node.name in replicas for node in topology.nodes)
     uses_slots_from_file = name is None and not replica_has_slots
@@ -27,7 +31,7 @@ def with_emptied_primary(topology: Topology, views: Views, name: str | None) -> 
             slots = NO_SLOTS
         elif uses_slots_from_file and role == "primary":
             slots = node.slots
-        nodes.append(node._replace(role=role, replica_of=primary, slots=slots))
+        nodes.append(node._replace(shard=None, role=role, replica_of=primary, slots=slots))
     # Unset the number of `primaries`. Otherwise `up` could change the nodes' roles to reach that number.
     return topology._replace(nodes=tuple(nodes), primaries=None)
 

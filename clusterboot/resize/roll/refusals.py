@@ -77,7 +77,7 @@ def _whole_shard_refusals(restarts: Iterable[Restart], views: Views) -> Iterator
             "elsewhere that could take over."
         )
         hint = "restart one server at a time, with {host} and {port} in the command; or give that primary a "
-        hint += f"replica elsewhere, with 'replica_of' in the topology and '{REBALANCE}'"
+        hint += f"replica elsewhere, with the same 'shard' on both in the topology and '{REBALANCE}'"
         yield refusal("shard-restarts-together", message, primary, hint=hint)
         return
 

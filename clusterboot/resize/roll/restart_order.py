@@ -20,9 +20,9 @@ from clusterboot.base.wording import join_few
 from clusterboot.core.nodes.leftover_settings import barred_promotion_warning, is_barred
 from clusterboot.core.nodes.versions import needs_unprotected_bus
 from clusterboot.core.nodes.views import View, Views
+from clusterboot.core.plan.primary_spread import Spread, spread_of, spread_out
 from clusterboot.core.plan.steps import Failover, Restart
 from clusterboot.errors import Problem
-from clusterboot.resize.roll.spread import Spread, spread_of, spread_out
 from clusterboot.topology import Topology
 
 Step = Restart | Failover

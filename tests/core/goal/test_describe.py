@@ -15,8 +15,11 @@ from clusterboot.base.slots import ALL_SLOTS, split_by_weight
 from clusterboot.core.goal.adopt import adopt_cluster
 from clusterboot.core.goal.describe import Answers, describe_cluster
 from clusterboot.core.nodes.views import Views
+from clusterboot.core.plan.placement import place_nodes
+from clusterboot.core.plan.steps import Failover, plan_steps
 from clusterboot.topology import Announce, Node, Topology, load
 from clusterboot.topology.writer import live_cluster_yaml
+from tests.core.plan.samples import described
 from tests.harness.problem_cases import codes_of
 from tests.models.world import Server, World, examples, slots, stranger
 
@@ -43,7 +46,7 @@ def written(topology: Topology) -> Topology:
     """Write the topology to a file, read it back, and check for the same nodes and no warnings."""
     loaded = load(live_cluster_yaml(topology, "10.0.0.1:7001"), "t.yaml")
     assert loaded.warnings == ()
-    fields = ("name", "host", "port", "bus_port", "replica_of", "slots", "announce")
+    fields = ("name", "host", "port", "bus_port", "zone", "shard", "replica_of", "slots", "announce")
 
     def values(nodes: Sequence[Node]) -> list[list[object]]:
         return [[getattr(node, field) for field in fields] for node in nodes]
@@ -55,42 +58,127 @@ def written(topology: Topology) -> Topology:
     return loaded
 
 
-def shape(topology: Topology) -> list[tuple[int, int | None, str | None]]:
-    """The port of each node, the port of its primary, and its slots."""
+def shape(topology: Topology) -> list[tuple[int, str | None, str | None]]:
+    """The port of each node, its shard, and its slots."""
     return [
-        (
-            node.port,
-            int(node.replica_of.rpartition(":")[2]) if node.replica_of else None,
-            None if node.slots is None else str(node.slots),
-        )
-        for node in topology.nodes
+        (node.port, node.shard, None if node.slots is None else str(node.slots)) for node in topology.nodes
     ]
 
 
-@examples(40)
-@given(
-    st.lists(st.integers(0, 2), min_size=1, max_size=5),
-    st.lists(st.integers(0, 20), min_size=6, max_size=6).filter(lambda weights: weights[0] > 0),
-    st.randoms(use_true_random=False),
-)
-def test_a_cluster_matches_its_own_file(replicas: list[int], weights: list[int], random: object) -> None:
-    """Whatever slots and replicas it has, nothing is refused, and `--rebalance` has no stages."""
-    shares = split_by_weight(ALL_SLOTS, weights[: len(replicas)])
-    servers = [Server(f"p{index}", slots=share) for index, share in enumerate(shares)]
-    servers += [
-        Server(f"r{index}-{n}", primary=f"p{index}")
-        for index, count in enumerate(replicas)
-        for n in range(count)
-    ]
-    random.shuffle(servers)  # type: ignore[attr-defined]
-    replies = answers(cluster(*servers))
-    topology = written(describe_cluster(replies))
-    views: Views = Views({view.name: view for _, view in replies.values()})
+def shards_of(*replica_counts, weights=None):
+    """The servers of a cluster with these numbers of replicas, each on a host of its own."""
+    shares = split_by_weight(ALL_SLOTS, weights or [1] * len(replica_counts))
+    servers = []
+    for index, (share, count) in enumerate(zip(shares, replica_counts, strict=True)):
+        servers.append(Server(f"p{index}", slots=share))
+        servers += [Server(f"r{index}-{number}", primary=f"p{index}") for number in range(count)]
+    for number, server in enumerate(servers, 1):
+        server.ip = f"10.0.0.{number}"
+    return servers
+
+
+def assert_nothing_to_do(topology, world):
+    views = Views({view.name: view for _, view in answers(world).values()})
     for rebalance in (False, True):
         adopted = adopt_cluster(topology, views, rebalance=rebalance)
         assert (adopted.refusals, adopted.stages) == ((), ())
-        assert {*codes_of(adopted.target.warnings)} <= {"few-primaries", "replica-same-host"}
-        assert all(spot.slots == views[name].me.slots for name, spot in adopted.target.places.items())
+        assert plan_steps(topology, adopted.target, views).steps == ()
+        codes = set(codes_of(adopted.target.warnings))
+        if len(topology.nodes) == 1 + topology.replicas:
+            codes.discard("failed-over")  # a single shard is the same as in a new cluster
+        assert codes <= {"few-primaries", "replica-same-host", "majority-at-risk"}
+
+
+@examples(300)
+@given(
+    st.lists(st.integers(0, 3), min_size=1, max_size=5),
+    st.one_of(st.just([1] * 5), st.tuples(st.integers(1, 20), *[st.integers(0, 20)] * 4)),
+    st.sampled_from([1, 2, 3, 4, 200]),
+    st.randoms(use_true_random=False),
+)
+def test_a_cluster_matches_its_own_file_also_after_failovers(replicas, weights, host_count, random):
+    servers = shards_of(*replicas, weights=weights[: len(replicas)])
+    random.shuffle(servers)
+    for server in servers:
+        server.ip = f"10.0.0.{random.randint(1, host_count)}"
+    world = cluster(*servers)
+    topology = written(describe_cluster(answers(world)))
+    assert not any(node.replica_of or node.role == "replica" for node in topology.nodes)
+    assert_nothing_to_do(topology, world)
+    for server in random.choices(servers, k=4):
+        if server.primary and world[server.primary].slots:
+            world.do(Failover(server.name, server.primary))
+            assert_nothing_to_do(topology, world)
+
+
+@pytest.mark.parametrize(
+    ("replica_counts", "weights", "names", "replicas"),
+    [
+        ((1, 1, 1), None, "- - - - - -", 1),
+        ((0, 0, 0), None, "- - -", 0),
+        ((2, 1, 1), None, "- - - - - - -", 1),  # a rebalance leaves one extra replica alone
+        ((2, 2, 1), None, "s1 s1 s1 s2 s2 s2 - -", 1),  # eight nodes would make four shards
+        ((1, 3, 1), None, "- - s2 s2 s2 s2 - -", 1),
+        ((1, 1, 0), None, "s1 s1 s2 s2 -", 0),
+        ((1, 1, 0), [2, 1, 1], "s1 s1 s2 s2 -", 0),
+        ((1, 1, 1), [2, 1, 1], "s1 s1 s2 s2 s3 s3", 1),
+    ],
+)
+def test_a_shard_is_named_only_where_needed(replica_counts, weights, names, replicas):
+    topology = written(describe_cluster(answers(cluster(*shards_of(*replica_counts, weights=weights)))))
+    assert " ".join(node.shard or "-" for node in topology.nodes) == names
+    assert topology.replicas == replicas
+
+
+def test_a_shard_on_one_host_is_named_because_a_rebalance_would_separate_it():
+    world = cluster(*shards_of(1, 1, 1))
+    world["r1-0"].ip = world["p1"].ip
+    topology = written(describe_cluster(answers(world)))
+    assert [node.shard for node in topology.nodes] == [None, None, "s2", "s2", None, None]
+
+
+def test_each_line_of_a_shard_has_its_slots():
+    world = cluster(*shards_of(1, 1, weights=[3, 1]))
+    text = live_cluster_yaml(describe_cluster(answers(world)), "10.0.0.1:7001")
+    assert text.partition("version: 1\n")[2] == (
+        "nodes:\n"
+        "  - {host: 10.0.0.1, port: 7001, shard: s1, slots: 0-12287}\n"
+        "  - {host: 10.0.0.2, port: 7002, shard: s1, slots: 0-12287}\n"
+        "  - {host: 10.0.0.3, port: 7003, shard: s2, slots: 12288-16383}\n"
+        "  - {host: 10.0.0.4, port: 7004, shard: s2, slots: 12288-16383}\n"
+        "# Nodes with the same 'shard' stay together, and any of them may be the primary.\n"
+        "# 'slots' is the current distribution. Without it, --rebalance spreads slots evenly.\n"
+        "replicas: 1  # per primary; applies to nodes that you add\n"
+        "# primaries: 2  # if set, --rebalance changes the number of primaries to match\n"
+    )
+
+
+def test_a_backup_describes_even_slots_exactly():
+    world = cluster(
+        Server("a", slots=slots("0-4095,12288-16383")),
+        Server("b", slots=slots("4096-12287")),
+        Server("c", primary="a"),
+    )
+    topology = written(describe_cluster(answers(world), exact_slots=True))
+    assert described(place_nodes(topology)) == [
+        "10.0.0.1:7001 0-4095,12288-16383",
+        "10.0.0.1:7003 > 10.0.0.1:7001",
+        "10.0.0.1:7002 4096-12287",
+    ]
+
+
+@pytest.mark.parametrize(("last_bytes", "warns"), [("123123", False), ("111111", True)])
+def test_hosts_behind_one_address_are_told_apart(last_bytes, warns):
+    servers = shards_of(1, 1, 1)
+    for server in servers:
+        server.ip = "203.0.113.7"
+    world = cluster(*servers)
+    local_ips = {server.id: f"10.0.0.{byte}" for server, byte in zip(servers, last_bytes, strict=True)}
+    topology = written(describe_cluster(answers(world), local_ips))
+    views = Views({view.name: view for _, view in answers(world).values()})
+    for placement in (place_nodes(topology), adopt_cluster(topology, views).target):
+        assert codes_of(placement.warnings) == (["replica-same-host"] if warns else [])
+    assert_nothing_to_do(topology, world)
 
 
 def test_primaries_are_in_the_order_of_their_slots_and_followed_by_their_replicas() -> None:
@@ -102,9 +190,9 @@ def test_primaries_are_in_the_order_of_their_slots_and_followed_by_their_replica
         Server("e", primary="b"),  # a replica of a replica gets the primary's data
     )
     assert shape(written(describe_cluster(answers(world)))) == [
-        (7003, None, None),
-        (7002, 7003, None),
-        (7005, 7003, None),
+        (7003, "s1", None),
+        (7002, "s1", None),
+        (7005, "s1", None),
         (7001, None, None),
         (7004, None, ""),
     ]
@@ -134,9 +222,9 @@ def test_a_silent_member_is_a_node_and_an_id_that_cannot_come_back_is_under_reti
     topology = describe_cluster(answers(world, ["a"]))
     assert shape(written(topology)) == [
         (7001, None, None),
-        (7004, 7001, None),
+        (7004, None, None),
         (7002, None, None),
-        (7003, 7002, None),
+        (7003, None, None),
     ]
     assert [entry.name for entry in topology.retire] == [stranger(number).id for number in (1, 3, 4)]
     assert [(warning.code, warning.node) for warning in topology.warnings] == [
@@ -169,12 +257,8 @@ def test_a_failed_primary_without_slots_is_a_replica_unless_it_still_has_a_repli
         Server("d", slots=ALL_SLOTS),
     )
     topology = written(describe_cluster(answers(world, ["c", "d"])))
-    assert [(node.port, node.role, node.replica_of) for node in topology.nodes] == [
-        (7004, None, None),  # a primary, because the file has replicas: 1
-        (7001, "replica", None),
-        (7002, "primary", None),
-        (7003, "replica", "10.0.0.1:7002"),
-    ]
+    assert shape(topology) == [(7004, None, None), (7001, None, None), (7002, "s2", ""), (7003, "s2", "")]
+    assert topology.replicas == 1
 
 
 def test_slots_that_no_node_serves_yet_are_not_written_if_shares_are_even() -> None:
@@ -198,3 +282,16 @@ def test_a_dead_former_primary_counts_toward_the_replicas(
         *(Server(f"dead{index}", flags=frozenset({"fail"})) for index in range(replaced)),
     )
     assert written(describe_cluster(answers(world, ["a"]))).replicas == expected
+
+
+def test_a_dead_former_primary_is_listed_in_the_shard_that_had_the_election():
+    world = cluster(*shards_of(1, 3, 3))
+    world.do(Failover("r1-0", "p1"))
+    world["r1-0"].epoch = 1
+    world["r1-0"].info = {"second_repl_offset": "100"}
+    world["p1"].primary = None
+    world["p1"].flags = frozenset({"fail"})
+    topology = written(describe_cluster(answers(world, [name for name in world.servers if name != "p1"])))
+    world["p1"].primary = "r1-0"
+    world["p1"].flags = frozenset()
+    assert_nothing_to_do(topology, world)

@@ -41,7 +41,10 @@ def test_a_primary_with_its_replica_leaves_and_is_drained_first() -> None:
     assert kinds(steps) == ["slots-move", "forget", "reset"]
     assert [step.node for step in steps if isinstance(step, Reset)] == ["p4-1", "p4"]
     assert moved(steps) == 4096
-    assert {step.node for step in steps if isinstance(step, Forget)} == set(names)
+    assert {step.node for step in steps if isinstance(step, Forget)} == {
+        *names,
+        "p4",
+    }  # it forgets its replica
 
 
 def test_a_cluster_without_keys_is_balanced_by_load_before_its_load_is_counted() -> None:

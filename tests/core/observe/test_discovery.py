@@ -15,6 +15,7 @@ from clusterboot.core.observe import discovery as module
 from clusterboot.core.observe.look import Look
 from clusterboot.errors import Exit, NodeFailed, Problem
 from clusterboot.topology import Node
+from clusterboot.wire.replies import Rejected
 from tests.models.world import Server, World
 
 
@@ -96,3 +97,20 @@ def test_a_seed_that_is_away_or_alone_is_an_error(monkeypatch: pytest.MonkeyPatc
     alone = World(Server("a")).view("a")
     with pytest.raises(NodeFailed, match="is not part of a cluster"):
         discovered(Places({"a:1": alone}), monkeypatch, "a:1")
+
+
+async def test_each_member_reports_the_address_at_which_it_accepted_the_connection() -> None:
+    replies = {
+        "a": "id=3 addr=203.0.113.1:50000 laddr=10.0.0.1:6379 fd=8",
+        "b": "id=3 addr=[2001:db8::9]:50000 laddr=[fd00::2]:6379 fd=8",
+        "c": Rejected("NOPERM", "ops", "CLIENT INFO"),
+    }
+
+    class Members:
+        async def ask(self, name, _command):
+            return [replies[name]]
+
+    world = World(*(Server(name) for name in replies))
+    answers = {view.id: (None, view) for view in world.views().values()}
+    local_ips = await module.read_local_ips(Members(), answers)
+    assert local_ips == {world["a"].id: "10.0.0.1", world["b"].id: "fd00::2"}

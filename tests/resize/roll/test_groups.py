@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 
 from clusterboot.core.goal.forecast import apply_steps
 from clusterboot.core.plan.placement import Place
+from clusterboot.core.plan.primary_spread import spread_of, spread_out
 from clusterboot.core.plan.steps import Failover
 from clusterboot.core.results import Forecast
 from clusterboot.errors import UsageError
@@ -22,7 +23,6 @@ from clusterboot.resize.roll.restart_order import (
     switch_back_for,
     without_repeated_groups,
 )
-from clusterboot.resize.roll.spread import spread_of, spread_out
 from tests.models.world import Server, World, examples, node, slots, topology
 
 TWO_EACH = "a1 b2, b1 c2, c1 a2"

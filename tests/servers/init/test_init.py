@@ -40,11 +40,11 @@ def test_init_describes_a_cluster_with_uneven_slots_and_an_empty_primary(nodes: 
     five.ready_up(five.file(nodes=five.entries(slots=slots, replica_of=heads)))
     five.reset_slowlog()
     listed = load(describes(tmp_path, e), "found.yaml").nodes
-    assert [(f"127.0.0.1:{node.port}", node.replica_of, str(node.slots or "")) for node in listed] == [
-        (b, None, "0-7999"),
-        (e, b, ""),
-        (a, None, "8000-16383"),
-        (d, a, ""),
+    assert [(node.address, node.shard, str(node.slots or "")) for node in listed] == [
+        (b, "s1", "0-7999"),
+        (e, "s1", "0-7999"),
+        (a, "s2", "8000-16383"),
+        (d, "s2", "8000-16383"),
         (c, None, ""),
     ]
     assert five.changes() == {}

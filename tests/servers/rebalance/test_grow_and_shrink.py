@@ -65,7 +65,9 @@ def test_without_rebalance_no_slot_moves_and_the_flag_is_named(trio: Nodes) -> N
     assert "retire-pending" in [warning[0] for warning in plain.named("warnings")], plain
     assert "--rebalance" in plain.out
     dry_run = trio.up(file, "--rebalance", "--dry-run", "-o", "json").json()
-    assert {transfer["node"] for transfer in dry_run["transfers"]} == {leave}, dry_run
+    # The third node has no slots, so it gets the whole shard.
+    kinds = [step["kind"] for step in dry_run["plan"]["steps"]]
+    assert (dry_run["transfers"], kinds[:2]) == ([], ["replicate", "failover"]), dry_run
     assert trio.changes() == {}
     assert shards.views(trio.addresses) == before
 
