@@ -76,9 +76,13 @@ class _Result:
 
 @dataclass(frozen=True)
 class StatusResult(_Result):
-    """Whether a cluster is Ready and, if not, the `reasons`."""
+    """Whether a cluster is Ready and, if not, the `reasons`.
+
+    `health` is "ok", "warning", "critical" or "unknown", as in `clusterboot status --check`.
+    """
 
     reasons: tuple[Problem, ...]
+    health: str = "unknown"
 
 
 @dataclass(frozen=True)

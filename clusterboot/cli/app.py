@@ -273,6 +273,7 @@ class Command(ConvertingCommand):
             first_word = words[0] if words else ""
             ctx.fail(f"unexpected argument: {first_word}.")
         apply_global_options(ctx)
+        shell.check = bool(ctx.params.get("check"))  # set here, because opening the log can fail too
         work = partial(super().invoke, ctx)
         if self.name == "run":  # stdout and the exit status belong to the user's command
             status = work()

@@ -36,6 +36,8 @@ def main(arguments: Sequence[str] | None = None) -> NoReturn:
         if command == "run":
             shell.json = False  # 'run' has no JSON output
         our_error = error if isinstance(error, UsageError) else _with_hint(error, command, given)
+        if command == "status" and any(word.partition("=")[0] == "--check" for word in given):
+            flush_and_exit(shell.fail_check(our_error.problems))  # a monitor would take 2 for an outage
         shell.fail(command or "clusterboot", our_error.problems)
         # `run` exits with 125, as env(1) and timeout(1) do, because the user's command could exit with 2 too.
         status = 125 if command == "run" else Exit.USAGE
@@ -118,6 +120,10 @@ def _with_hint(error: Any, command: str | None, given: list[str]) -> UsageError:
             # AUTH is taken as the file, and x is the extra word.
             message = "'--' is missing before the command."
         return usage_error(message, hint)
+    if command == "migrate" and _value_of("--existing", given) in ("keep", "replace"):
+        message = "'migrate' cannot keep the target's keys, because it makes the target an exact copy."
+        hint = "to add keys to those in the target, stop the writers and use 'clusterboot restore' instead"
+        return usage_error(message, hint)
     ask_pass_has_value = bool(extra_words) and extra_words[0] == word_after.get("--ask-pass")
     if ask_pass_has_value:
         return usage_error("--ask-pass takes no value.", "omit the password, and type it at the prompt")
@@ -127,6 +133,14 @@ def _with_hint(error: Any, command: str | None, given: list[str]) -> UsageError:
         return usage_error(message, hint)
     hint = f"run 'clusterboot {command} --help'" if command else "run 'clusterboot --help'"
     return usage_error(message, hint)
+
+
+def _value_of(option: str, given: list[str]) -> str | None:
+    """Return the value that follows an option, after a space or after '='."""
+    words = []
+    for word in given:
+        words += word.split("=", 1)
+    return dict(pairwise(words)).get(option)
 
 
 def _foreign_word_error(

@@ -22,6 +22,7 @@ from clusterboot.render import words
 if TYPE_CHECKING:
     from rich.console import Console
 
+    from clusterboot.core.diagnosis.health import Health
     from clusterboot.disk.log import LogFile
     from clusterboot.render.json import Document
     from clusterboot.render.page import Page
@@ -55,6 +56,7 @@ class Shell:
     debug: bool = False
     color: bool = True
     json_line: bool = False  # print each JSON document on a single line
+    check: bool = False  # answer as a monitoring plugin does, also on failure
     defaults: frozenset[str] = frozenset()
     # Called for every command sent to a node. It prints --verbose output and writes to `log_file`.
     on_exchange: OnExchange | None = None
@@ -98,6 +100,27 @@ class Shell:
             with process.guard_stderr():
                 # Use `print`, because a console would wrap the line. It also avoids importing rich.
                 print(_error_line(problems), file=_safe_stderr())
+
+    def show_check(self, document: Callable[[], Document], health: Health) -> int:
+        """Print the result of `status --check`, and return its exit status. If quiet, "OK" is not printed."""
+        if self.json:
+            self.print_document(render.check.document(document()))
+        elif health.level != "ok" or not self.quiet:
+            process.write_stdout(render.check.line(health) + "\n")
+        return render.check.EXIT_BY_LEVEL[health.level]
+
+    def fail_check(self, problems: Sequence[Problem]) -> int:
+        """Print why `status --check` cannot tell, and return its exit status."""
+        from clusterboot.core.diagnosis.health import Health
+
+        if self.log_file is not None:
+            self.log_file.log_failure(problems)
+        health = Health("unknown", summary="", problems=tuple(problems))
+        try:
+            return self.show_check(lambda: render.json.failure("status", problems), health)
+        except ClusterbootError:  # stdout cannot be written
+            self._print_errors(problems)
+            return render.check.EXIT_BY_LEVEL[health.level]
 
     def note(self, text: str) -> None:
         """Print one line to stderr, unless quiet."""
@@ -197,7 +220,10 @@ class Shell:
             if isinstance(error, Interrupted):
                 # After an interrupt, do not wait for a slow reader of the output.
                 process.set_output_timeout(seconds_left=lambda: 0.0)
-            status = self.fail(command, _problems_of(error))
+            if self.check:
+                status = self.fail_check(_problems_of(error))
+            else:
+                status = self.fail(command, _problems_of(error))
             if error_status is not None and status not in SIGNAL_EXITS:
                 status = error_status
         if self.log_file is not None:

@@ -13,9 +13,10 @@ from clusterboot.base.slots import Slots
 from clusterboot.errors import Exit, Kind, Problem
 
 if TYPE_CHECKING:
+    from clusterboot.core.diagnosis.health import Health, Service
     from clusterboot.core.diagnosis.verdict import Verdict
     from clusterboot.core.plan.contents import BalanceTotals
-    from clusterboot.core.plan.placement import Placement, Places
+    from clusterboot.core.plan.placement import Place, Placement, Places
     from clusterboot.core.plan.steps import Failover, MoveSlots, Plan, Restart, Step
     from clusterboot.events import StepDone
     from clusterboot.topology import Role, Topology
@@ -31,6 +32,9 @@ class NodeRow(NamedTuple):
     `state` is "ok", "fail", or "away" if the node did not answer. `unseen` names the nodes that this node
     does not see. `unseen_by` names the nodes that do not see this node. Only `status` fills in
     `ops_per_second` and `response_seconds` (the response time).
+
+    For a node that is away, `last_place` is what the other nodes know about it. If it was a primary and has
+    been replaced, the `primary` in that place is its probable successor.
     """
 
     name: str
@@ -49,6 +53,7 @@ class NodeRow(NamedTuple):
     maxmemory: int | None = None
     ops_per_second: int | None = None
     response_seconds: float | None = None
+    last_place: Place | None = None
 
 
 class BoostReport(NamedTuple):
@@ -203,6 +208,15 @@ class StatusResult(NamedTuple):
     verdict: Verdict
     nodes: tuple[NodeRow, ...]
     warnings: tuple[Problem, ...] = ()
+    service: Service | None = None  # None if the slots were not checked
+
+    @property
+    def health(self) -> Health:
+        """How much the application is affected."""
+        from clusterboot.core.diagnosis.health import Service, health_of
+
+        service = self.service or Service("unknown", "the slots were not checked")
+        return health_of(service, self.verdict.reasons, self.warnings)
 
     @property
     def ready(self) -> bool:

@@ -13,6 +13,7 @@ from clusterboot.base.deadline import Deadline
 from clusterboot.base.wording import count_of
 from clusterboot.core.application.settings import Layout
 from clusterboot.core.control.other_run import beside_other_run, other_run_warning
+from clusterboot.core.diagnosis.health import service_of
 from clusterboot.core.diagnosis.priority import prioritize
 from clusterboot.core.diagnosis.reasons import Findings, memory_problems, missing_slots_problem
 from clusterboot.core.diagnosis.slow_nodes import slow_node_warnings
@@ -41,6 +42,7 @@ from clusterboot.core.plan.steps import AddSlots
 from clusterboot.core.results import NodeRow, StatusResult
 from clusterboot.core.safety import preflight
 from clusterboot.core.safety.absent_nodes import with_start_advice
+from clusterboot.core.safety.empty_restarts import empty_restart_warnings
 from clusterboot.core.safety.held_syncs import blocking_hold_problems
 from clusterboot.core.safety.preflight import away_node_ids
 from clusterboot.errors import ClusterbootError, Exit, Kind, NodeFailed, Problem, Urgency
@@ -131,7 +133,7 @@ async def _result_of_look(
         served = served_slots(views, verdict.nodes, unresponsive_by_id)
         verdict = verdict._replace(mesh=False, served=served)
         problems = [*urgent, *look.away.values(), *topology.warnings]
-        return _result(topology, Findings(verdict, judge, views), problems), views
+        return _result(topology, Findings(verdict, judge, views), problems, look.away), views
     find_goal = partial(examine, topology, leaving=members.leaving, away=away_ids)
     goal = await examine_closely(fleet, topology, views, find_goal, recorded, until=until)
     views = goal.views
@@ -154,6 +156,7 @@ async def _result_of_look(
     problems += memory_problems(judge, views)
     if away_ids:
         problems += _lost_slot_problems(views)
+    problems += empty_restart_warnings(views)
     problems += goal.warnings
     problems += await _open_slot_warnings(fleet, views, until)
     problems += members.leaving.pending_warnings()
@@ -163,10 +166,12 @@ async def _result_of_look(
     problems += await _unserved_key_warnings(fleet, views)
     problems += borrowed_setting_warnings(views)
     problems += unmarked_setting_warnings(views)
-    return _result(topology, findings, problems), views
+    return _result(topology, findings, problems, look.away), views
 
 
-def _result(topology: Topology, findings: Findings, problems: Iterable[Problem]) -> StatusResult:
+def _result(
+    topology: Topology, findings: Findings, problems: Iterable[Problem], away: Mapping[str, Problem]
+) -> StatusResult:
     """Return the result with all `problems`: warnings, and reasons why the cluster is not Ready."""
     shown = prioritize(problems)
     reasons = tuple(problem for problem in shown if problem.exit is not Exit.DONE)
@@ -174,7 +179,8 @@ def _result(topology: Topology, findings: Findings, problems: Iterable[Problem])
     ready = findings.verdict.ready and not reasons
     verdict = findings.verdict._replace(ready=ready, reasons=reasons)
     nodes = node_rows(topology, findings.views, verdict, findings.judge.ids)
-    return StatusResult(topology, verdict, nodes, warnings)
+    service = service_of(findings.views, away, findings.judge.ids, mesh_only=topology.slots == "none")
+    return StatusResult(topology, verdict, nodes, warnings, service)
 
 
 async def _with_application_warnings(

@@ -1,7 +1,7 @@
 """All output: results, problems and progress as text, JSON, a shell script and diagrams.
 
-The functions that produce text append it to the `page.Page` that they are given. The modules `github`,
-`json`, `script` and `words` do not import rich.
+The functions that produce text append it to the `page.Page` that they are given. The modules `check`,
+`github`, `json`, `script` and `words` do not import rich.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ if TYPE_CHECKING:
     from types import ModuleType
 
     from clusterboot.render import (
+        check,
         github,
         json,
         live,
@@ -26,6 +27,7 @@ if TYPE_CHECKING:
     )
 
 __all__ = [
+    "check",
     "github",
     "json",
     "live",

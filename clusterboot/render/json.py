@@ -69,7 +69,7 @@ _EMPTY_RESULT: Mapping[str, Document] = {
         "still_running": [],
         "seconds": 0.0,
     },
-    "status": {"ready": False, "mesh": False, "reasons": [], "nodes": []},
+    "status": {"ready": False, "mesh": False, "health": "unknown", "reasons": [], "nodes": []},
     "roll": {"steps": [], "left": [], "changes": [], "nodes": [], "seconds": 0.0, "dry_run": False},
     "call": {"answers": []},
     "backup": {"folder": None, "shards": [], "keys": 0, "bytes": 0, "seconds": 0.0},
@@ -192,6 +192,7 @@ def status(result: results.StatusResult, exit_status: Exit | None = None) -> Doc
     fields: Document = {
         "ready": result.ready,
         "mesh": result.verdict.mesh,
+        "health": result.health.level,
         "reasons": reasons,
         "nodes": _nodes_with_activity(result),
     }

@@ -46,3 +46,10 @@ def test_undo_does_not_ask_for_the_password_of_the_target_and_send_it_to_the_sou
     Path("old.yaml").write_text("version: 1\nnodes: [127.0.0.1:1]\n")
     outcome = run("migrate", "old.yaml", "t.yaml", "--ask-pass", "--undo", "-o", "json", exit=5)
     assert outcome.codes() == ["connection-refused"]
+
+
+@pytest.mark.parametrize("words", [("--existing", "keep"), ("--existing=replace",)])
+def test_existing_keys_cannot_be_kept_and_the_error_says_why(words):
+    outcome = run("migrate", "127.0.0.1:1", "target.yaml", *words, exit=2)
+    assert "cannot keep the target's keys, because it makes the target an exact copy" in outcome.err
+    assert "clusterboot restore" in outcome.err

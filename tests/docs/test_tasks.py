@@ -31,8 +31,7 @@ class Reader:
     def run(self, script, status=0):
         script = script.replace("10.0.0.", self.network).replace("/etc/clusterboot/", "")
         env = environment() | {"PATH": f"{self.directory}:{os.environ['PATH']}", "REDIS_PASSWORD": PASSWORD}
-        # The health check reads the exit status itself.
-        command = ["bash", "-c" if "$?" in script else "-ec", script]
+        command = ["bash", "-ec", script]
         done = subprocess.run(
             command, cwd=self.directory, env=env, capture_output=True, text=True, timeout=300
         )
@@ -108,14 +107,14 @@ def test_replace_a_running_node(reader):
 
 
 def test_the_health_check_fails_until_a_dead_node_is_replaced(reader):
-    assert reader.follow("monitor", 1) == ""
+    assert reader.follow("monitor", 1) == "OK: all slots served\n"
     reader.run("cp orders.yaml before.yaml")
     reader.edit("replace")
     reader.run("ssh 10.0.0.1 sudo systemctl stop redis-server")
-    reader.run(blocks(PAGES["monitor"], "sh")[1].replace("orders", "before"), status=2)
     reader.run("until clusterboot status before.yaml 2>&1 | grep 'retire: '; do :; done")
+    reader.run(blocks(PAGES["monitor"], "sh")[1].replace("orders", "before"), status=1)
     assert "● Ready in " in reader.follow("replace")
-    assert reader.follow("monitor", 1) == ""
+    assert reader.follow("monitor", 1) == "OK: all slots served\n"
     assert reader.read_keys() == KEYS
 
 
@@ -126,8 +125,6 @@ def test_replace_a_dead_node_in_a_file_that_is_generated_after_its_death(reader,
     [init] = re.findall(r"`(clusterboot init .*?)`", PAGES["replace"])
     reader.run(f"rm orders.yaml; {init} --password-env REDIS_PASSWORD")
     reader.run(f"sed -i.bak 's/{{host: 10.0.0.1,.*/{entry}/' orders.yaml; echo '{retire}' >> orders.yaml")
-    if "role" in entry:  # what the page says for a file without `replicas`
-        reader.run("sed -i.bak /^replicas:/d orders.yaml")
     assert re.search("Ready in .*: 6 nodes, 3 primaries, 3 replicas", reader.follow("replace"))
     assert reader.servers[9].call(0, "ROLE")[1] == f"{reader.network}4"
     assert reader.read_keys() == KEYS

@@ -65,6 +65,10 @@ def status(
     strict: Annotated[
         bool, flag("--strict", "Exit with status 6 if the cluster is Ready but has warnings.")
     ] = False,
+    check: Annotated[
+        bool,
+        flag("--check", "Print one line, and exit with 0 (OK), 1 (warning), 2 (critical) or 3 (unknown)."),
+    ] = False,
     wait: parameters.Wait = 0.0,
     timeout: Annotated[
         float | None,
@@ -73,7 +77,7 @@ def status(
     username: parameters.Username = None,
     password_env: parameters.PasswordEnv = None,
     ask_pass: parameters.AskPass = False,
-) -> Exit:
+) -> int:
     """Report whether the cluster is Ready and, if not, why. Lists every reason and changes nothing."""
     from clusterboot.cli.node_arguments import Login
     from clusterboot.runner.status import StatusReader
@@ -83,6 +87,9 @@ def status(
         raise usage_error("--interval needs --watch.", "add --watch, or omit --interval")
     if strict and watch:
         raise usage_error("--strict sets the exit status, but --watch never ends.", "use only one of them")
+    if check and (strict or watch):
+        other = "--strict" if strict else "--watch"
+        raise usage_error(f"--check and {other} cannot be combined.", "use only one of them")
     shell.json_line = watch
     if watch:
         shell.ignore_env_default("quiet")
@@ -110,6 +117,8 @@ def status(
         return _watch(shell, results, interval or WATCH_INTERVAL)
     seconds = access.deadline.remaining()
     result = process.run_async(_look_once(shell, reader, seconds=seconds, wait=wait))
+    if check:
+        return shell.show_check(lambda: render.json.status(result), result.health)
     exit_status = _print_result(shell, result, strict=strict)
     if by_address and words.placeholder_was_shown():
         _explain_placeholder(shell, file, login, ask_pass=ask_pass)
@@ -124,7 +133,9 @@ def _explain_placeholder(shell: Shell, address: Path, login: Login, *, ask_pass:
     shell.note(f"  TOPOLOGY stands for the file written by 'clusterboot init --from {address}{flags}'")
 
 
-def _print_standalone(shell: Shell, result: StandaloneResult) -> Exit:
+def _print_standalone(shell: Shell, result: StandaloneResult) -> int:
+    if shell.check:
+        return shell.fail_check(result.reasons)
     shell.show(
         document=lambda: render.json.standalone(result),
         text=lambda page: render.text.standalone(page, result),
@@ -138,12 +149,9 @@ def _print_result(shell: Shell, result: StatusResult, *, strict: bool) -> Exit:
 
     With `strict`, warnings make the command fail even if the cluster is Ready.
     """
-    counted_warnings = []
-    if strict:
-        # Two kinds of warnings show no fault in the cluster: notes, and reports of a check that was denied.
-        for problem in result.warnings:
-            if problem.kind is not Kind.NOT_PERMITTED and not words.is_note(problem):
-                counted_warnings.append(problem)
+    from clusterboot.core.diagnosis.health import faults_among
+
+    counted_warnings = faults_among(result.warnings) if strict else []
     exit_status = result.exit
     if counted_warnings and exit_status is Exit.DONE:
         exit_status = Exit.MISSING
@@ -160,7 +168,7 @@ async def _look_once(shell: Shell, reader: StatusReader, seconds: float, wait: f
     """Connect and poll the nodes. If a signal interrupts --wait, the error says what was still awaited."""
     import asyncio
 
-    quiet = shell.quiet or wait == 0  # only a wait has progress to show
+    quiet = shell.quiet or shell.check or wait == 0  # only a wait has progress to show
     with render.live.reporter(shell.console(stderr=True), quiet=quiet, groups=True) as report:
         try:
             return await reader.connect_and_look(seconds, wait, report)
@@ -238,8 +246,8 @@ def _check_login(login: Login, options: ConnectOptions, *, by_address: bool) -> 
 def _discover(shell: Shell, source: str, options: ConnectOptions, login: Login) -> Access | StandaloneResult:
     """Discover a whole cluster from one member, or return a report if the server is not a cluster node."""
     from clusterboot.cli.node_arguments import load_generated, parse_nodes, reword_for_options
-    from clusterboot.core.goal.describe import Answers, describe_cluster
-    from clusterboot.core.observe.discovery import discover
+    from clusterboot.core.goal.describe import describe_cluster
+    from clusterboot.core.observe.discovery import discover, read_local_ips
     from clusterboot.core.observe.standalone_server import examine_server
     from clusterboot.topology import Auth, Topology
     from clusterboot.topology.writer import live_cluster_yaml
@@ -250,14 +258,17 @@ def _discover(shell: Shell, source: str, options: ConnectOptions, login: Login) 
     auth = None if login.password_env is None else Auth(password_env=login.password_env)
     seed_topology = Topology(nodes=(seed._replace(auth=auth),))
 
-    async def look(access: Access, fleet: Fleet) -> Answers:
-        return await discover(seed, fleet, access.deadline.remaining(), wait=options.wait)
+    async def look(access: Access, fleet: Fleet) -> Topology:
+        answers = await discover(seed, fleet, access.deadline.remaining(), wait=options.wait)
+        return describe_cluster(answers, await read_local_ips(fleet, answers))
 
     try:
         with reword_for_options(_HINTS):
             seed_access = read_node_access(seed_topology, login.username, options)
             look_from_seed = partial(look, seed_access)
-            answers = process.run_async(seed_access.with_fleet(look_from_seed, on_exchange=shell.on_exchange))
+            described = process.run_async(
+                seed_access.with_fleet(look_from_seed, on_exchange=shell.on_exchange)
+            )
     except NodeFailed as error:  # `read_node_access` contacts no node, so `seed_access` is already set
         problem = error.problems[0]
         # If `migrate` has fenced a standalone server, the problem names the fence instead.
@@ -272,7 +283,7 @@ def _discover(shell: Shell, source: str, options: ConnectOptions, login: Login) 
     # Build the topology that 'init --from' would write, so that the usual topology rules apply and hints can
     # name the password variable.
     auth_in_file = auth._replace(username=login.username) if auth else None
-    text = live_cluster_yaml(describe_cluster(answers), source, auth_in_file)
+    text = live_cluster_yaml(described, source, auth_in_file)
     topology = load_generated(text, source)
     # The seed's login is the only one known, so use it for every node.
     credentials = {node.name: seed_access.credentials[seed.name] for node in topology.all_nodes}

@@ -11,6 +11,9 @@ AOF_PREAMBLE = "aof-use-rdb-preamble"
 # The field of CLUSTER INFO that counts the votes a node has received in elections.
 VOTES = "cluster_stats_messages_auth-ack_received"
 
+# An empty restart is reported for this long, so that a monitor sees it, and so that the alarm ends.
+EMPTY_RESTART_SECONDS = 3600
+
 
 def has_replicated(view: View) -> bool:
     """Whether a server may have received data from a primary since it started."""
@@ -83,6 +86,29 @@ def started_without_aof(view: View) -> bool:
             return False
     knows_other_nodes = len(view.peers) > 1
     return knows_other_nodes and not has_exchanged_meet(view)
+
+
+def restarted_empty(view: View) -> bool:
+    """Whether a primary has recently started with slots from its nodes.conf, but without keys.
+
+    This is False if keys have been moved or restored to it since, which `observe/survey` records as
+    "imported_keys". That is also how `roll` refills a primary that has no replica. Since Redis 7.0,
+    `started_without_aof` detects a missing AOF.
+    """
+    is_recent = 0 <= view.uptime < EMPTY_RESTART_SECONDS
+    if not view.me.slots or not is_recent or "imported_keys" in view.info:
+        return False
+    # A member that has neither sent nor received a MEET knows its peers from nodes.conf.
+    if len(view.peers) == 1 or has_exchanged_meet(view) or "stats_reset" in view.info:
+        return False
+    if to_int(view.info.get("second_repl_offset", "")) > 0:
+        return False  # a second replication ID comes from a promotion or from an RDB file
+    if view.info.get("aof_enabled") == "1":
+        return view.version.major < 7 and view.info.get("aof_base_size") == "0"
+    loaded = view.info.get("rdb_last_load_keys_loaded")
+    if loaded is None:  # Redis 6.2
+        return not view.key_count
+    return loaded == "0"
 
 
 def is_in_sync_with(replica: Mapping[str, str], primary: Mapping[str, str]) -> bool:

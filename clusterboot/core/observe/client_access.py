@@ -14,7 +14,7 @@ from clusterboot.core.application.certificates import client_expiry_warnings, ex
 from clusterboot.core.application.families import mixed_family_warnings
 from clusterboot.core.nodes.views import Views, to_int
 from clusterboot.core.observe.look import look_at
-from clusterboot.errors import Problem, warning
+from clusterboot.errors import Kind, Problem, warning
 from clusterboot.topology import Topology
 from clusterboot.topology.address import MAX_PORT
 from clusterboot.wire.ask import CLUSTER_INFO, Asker, as_text, ask_all
@@ -44,7 +44,8 @@ async def access_warnings(fleet: Asker, topology: Topology, views: Views, until:
                 chains = await _tls_port_chains(views)
             warnings = await _address_warnings(fleet, topology, views, chains)
     except TimeoutError:
-        return [warning("not-compared", "could not check addresses and certificates within the timeout.")]
+        message = "could not check addresses and certificates within the timeout."
+        return [warning("not-compared", message, kind=Kind.NOTE)]
     if tls and tls.cert:
         own_chain = certificates_in_file(tls.cert)
         warnings += client_expiry_warnings(str(tls.cert), own_chain, time.time())

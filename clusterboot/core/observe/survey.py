@@ -11,7 +11,12 @@ from clusterboot.base.causes import Cause
 from clusterboot.base.wording import count_of, join_words
 from clusterboot.core.nodes import parsing
 from clusterboot.core.nodes.borrowed import SETTINGS
-from clusterboot.core.nodes.replication_history import AOF_PREAMBLE, started_without_aof, was_promoted
+from clusterboot.core.nodes.replication_history import (
+    AOF_PREAMBLE,
+    restarted_empty,
+    started_without_aof,
+    was_promoted,
+)
 from clusterboot.core.nodes.versions import needs_unprotected_bus
 from clusterboot.core.nodes.views import View, to_int
 from clusterboot.core.safety.fence import fenced_problem, is_fenced
@@ -67,6 +72,7 @@ _HISTORY_COMMANDS = {
     "ran_slot_task": "cluster|syncslots",
 }
 _PROMOTING_COMMANDS = ("cluster|failover", "cluster|reset")
+_IMPORTING_COMMANDS = ("restore", "restore-asking", "cluster|syncslots")
 _MIN_REPLICAS: Command = ("CONFIG", "GET", "min-replicas-to-write")
 # A line of a Sentinel's INFO, such as "master0:name=shop,status=ok,address=10.0.0.1:6379,slaves=2".
 _MONITORED_PRIMARY = r"""
@@ -117,8 +123,8 @@ async def survey(fleet: Asker, name: str, gate: AbstractAsyncContextManager[obje
 
 
 def _needs_history(view: View) -> bool:
-    """Whether a node seems to have lost its AOF, was promoted, or has slots and lists a failed primary."""
-    if started_without_aof(view) or was_promoted(view):
+    """Whether a node seems to have lost its data, was promoted, or has slots and lists a failed primary."""
+    if started_without_aof(view) or restarted_empty(view) or was_promoted(view):
         return True
     if not view.me.slots:
         return False
@@ -126,7 +132,7 @@ def _needs_history(view: View) -> bool:
 
 
 async def _with_history(fleet: Asker, view: View) -> View:
-    """Return the view with the facts that `started_without_aof`, `was_promoted` and `took_over` need."""
+    """Return the view with the facts from INFO commandstats that `nodes/replication_history` needs."""
     config_queries: list[Command] = []
     if started_without_aof(view):
         config_queries = [("CONFIG", "GET", AOF_PREAMBLE), ("CONFIG", "GET", "save")]
@@ -135,6 +141,8 @@ async def _with_history(fleet: Asker, view: View) -> View:
     counters = parsing.parse_fields(stats)
     if any(parsing.has_succeeded(counters, command) for command in _PROMOTING_COMMANDS):
         facts["promoted_by_command"] = "1"
+    if any(parsing.has_succeeded(counters, command) for command in _IMPORTING_COMMANDS):
+        facts["imported_keys"] = "1"
     info = {**view.info, **facts}
     config = {**view.config, **parse_config(*config_replies)}
     return replace(view, info=info, config=config)

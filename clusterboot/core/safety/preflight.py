@@ -301,7 +301,9 @@ def _duplicate_servers(views: Views) -> Iterator[Problem]:
         if run_id and len(names) > 1:
             message = f"{join_few(names)} are the same server: one process answers at all of these addresses."
             hint = "list each server only once; if there is a load balancer, use the servers' own addresses"
-            yield _clone_refusal("same-server", message, names[0], peer=names[1], hint=hint)
+            yield _clone_refusal(
+                "same-server", message, names[0], peer=names[1], hint=hint, kind=Kind.LISTED_TWICE
+            )
 
 
 def _duplicate_ids(views: Views) -> Iterator[Problem]:

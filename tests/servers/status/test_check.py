@@ -1,0 +1,147 @@
+"""The health check of docs/monitor.md, word for word: as a monitor runs it, and as cron does."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+
+import pytest
+
+import clusterboot
+from tests.clients.load import Data
+from tests.docs.pages import PAGES, blocks
+from tests.harness.cli import environment, program
+from tests.harness.servers import free_ports
+from tests.servers.pool import run
+
+
+class Monitor:
+    def __init__(self, nodes):
+        self.nodes = nodes
+        self.file = nodes.file(replicas=1)
+        program(nodes.folder / "bin/clusterboot", f'exec "{sys.executable}" -m clusterboot "$@"')
+        nodes.ready_up(self.file)
+        Data(300).fill(nodes.addresses[0])
+        for primary in range(3):
+            nodes.wait_replicated(primary)
+
+    def _shell(self, line):
+        env = environment() | {"PATH": f"{self.nodes.folder / 'bin'}:{os.environ['PATH']}"}
+        script = line.replace("/etc/clusterboot/orders.yaml", str(self.file))
+        done = subprocess.run(["sh", "-c", script], env=env, capture_output=True, text=True, timeout=120)
+        assert done.stderr == ""
+        return done.returncode, done.stdout
+
+    def check(self):
+        status, output = self._shell(blocks(PAGES["monitor"], "sh")[1])
+        [line] = output.splitlines()
+        return status, line
+
+    def cron(self):
+        [crontab] = [block for block in blocks(PAGES["monitor"], "text") if "*/5" in block]
+        return self._shell(crontab.partition(" root ")[2])
+
+    def assert_reports(self, status, start, code):
+        """The check, cron, the JSON and the API agree."""
+        level = start.partition(":")[0].lower()
+        for actual_status, line in (self.check(), self.cron()):
+            assert actual_status == status, line
+            assert line.startswith(start)
+            assert f"[{code}]" in line
+        document = run("status", self.file, "--check", "-o", "json", exit=status).json()
+        assert (document["health"], document["exit"], document["ok"]) == (level, status, False)
+        assert clusterboot.status(self.file).health == level
+
+
+def monitored(start, kind):
+    # No election starts on its own with this timeout, however long a check takes.
+    electable_at_any_time = ("--cluster-replica-validity-factor", "0")
+    return Monitor(start(6, kind=kind, node_timeout=300_000, extra=electable_at_any_time))
+
+
+@pytest.mark.about("growing")
+def test_a_dead_replica_is_a_warning_and_a_dead_primary_is_critical_until_the_election(start, server_kind):
+    monitor = monitored(start, server_kind)
+    nodes = monitor.nodes
+    assert monitor.check() == (0, "OK: all slots served")
+    assert monitor.cron() == (0, "")
+
+    nodes.servers.kill(5)
+    monitor.assert_reports(1, f"WARNING: all slots served; {nodes.addresses[5]} cannot", "connection-refused")
+    assert run("status", monitor.file, "-o", "json", exit=5).json()["health"] == "warning"
+
+    nodes.servers.kill(0)
+    outage = f"CRITICAL: 5,461 slots not served; {nodes.addresses[0]} cannot"
+    monitor.assert_reports(2, outage, "connection-refused")
+
+    for index in range(1, 5):
+        nodes.ok(index, "CONFIG", "SET", "cluster-node-timeout", "3000")
+    nodes.until(lambda: nodes.ok(3, "ROLE")[0] == "master", "the replica has taken over", 60)
+    for index in range(1, 5):
+        nodes.until(lambda index=index: "cluster_state:ok" in nodes.ok(index, "CLUSTER", "INFO"), "it serves")
+    monitor.assert_reports(1, "WARNING: all slots served; ", "connection-refused")
+    table = [line.split() for line in run("status", monitor.file, exit=5).out.splitlines()]
+    successor = next(index for index, row in enumerate(table) if row[:2] == [nodes.addresses[3], "primary"])
+    assert table[successor + 1] == ["└", nodes.addresses[0], "replaced", "away"]
+    assert ["└", nodes.addresses[5], "replica", "away"] in table
+
+    nodes.servers.restart(0)
+    nodes.servers.restart(5)
+    nodes.configure({"cluster-node-timeout": "3000"})
+    run("status", monitor.file, "--wait", "60")
+    assert monitor.cron() == (0, "")  # a past failover is no fault
+
+
+@pytest.mark.about("forming")
+def test_a_primary_that_restarted_empty_is_critical_before_and_after_its_replica_syncs(start, server_kind):
+    monitor = monitored(start, server_kind)
+    nodes = monitor.nodes
+    # A wrong password keeps the replica from syncing, however long the checks take.
+    nodes.ok(3, "CONFIG", "SET", "masterauth", "wrong")
+    nodes.servers.restart(0)
+    nodes.until(lambda: "cluster_state:ok" in nodes.ok(0, "CLUSTER", "INFO"), "it serves")
+    monitor.assert_reports(2, f"CRITICAL: keys at risk; {nodes.addresses[0]} ", "primary-emptied")
+
+    nodes.ok(3, "CONFIG", "SET", "masterauth", "")
+    nodes.until(
+        lambda: nodes.why_not_ready() is None and nodes.call(3, "DBSIZE") == 0, "the replica is empty"
+    )
+    monitor.assert_reports(2, f"CRITICAL: keys at risk; {nodes.addresses[0]} restarted", "shard-emptied")
+    assert run("status", monitor.file, "-q").err == ""
+
+
+@pytest.mark.about("clusterboot")
+def test_a_cluster_that_cannot_be_reached_is_unknown(start, server_kind):
+    monitor = monitored(start, server_kind)
+    nodes = monitor.nodes
+    for index in range(6):
+        nodes.ok(index, "CONFIG", "SET", "requirepass", "a-secret")
+    monitor.assert_reports(3, "UNKNOWN: no node can be queried; ", "auth-required")
+    for index in range(6):
+        nodes.servers.kill(index)
+    monitor.assert_reports(3, "UNKNOWN: no node can be queried; ", "connection-refused")
+
+
+@pytest.mark.parametrize(
+    "words",
+    [
+        "missing.yaml",
+        "wrong.yaml",
+        "--timeout x",
+        "--nonsense",
+        "--check=1",
+        "--watch",
+        "--strict",
+        "--log /",
+        "ADDRESS",
+    ],
+)
+def test_a_mistake_in_the_check_itself_is_unknown(words, tmp_path):
+    (tmp_path / "wrong.yaml").write_text("version: 1\nnodes: [a, b]\n")
+    arguments = words.replace("ADDRESS", f"127.0.0.1:{free_ports(1)[0]}").split()
+    outcome = run("status", *arguments, "--check", exit=3, cwd=tmp_path)
+    [line] = outcome.out.splitlines()
+    assert (line.startswith("UNKNOWN: "), outcome.err) == (True, "")
+    document = run("status", *arguments, "--check", "-o", "json", exit=3, cwd=tmp_path).json()
+    assert (document["health"], document["exit"]) == ("unknown", 3)
