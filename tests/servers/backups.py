@@ -33,6 +33,7 @@ class Cluster(Nodes):
     path: Path
 
     def form(self, replicas: int = 0, **keys: object) -> Cluster:
+        keys.setdefault("servers", {"command": self.servers.binary})  # for `restore`, and so for `backup`
         self.path = self.file(f"{self.ports[0]}.yaml", replicas=replicas, **keys)
         self.up(self.path, "-q")
         return self

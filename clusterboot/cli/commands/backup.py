@@ -28,10 +28,13 @@ def backup(
 ) -> Exit:
     """Save all keys to a directory, as one RDB file per shard."""
     from clusterboot.cli.argument_order import check_backup_order
+    from clusterboot.core.nodes.views import Views
     from clusterboot.data.backup import backup as operation
     from clusterboot.data.backup.new_backup import NewBackup
+    from clusterboot.data.restore.restorable import restore_warnings
     from clusterboot.data.results import BackupResult
     from clusterboot.data.session import Session
+    from clusterboot.local.binary import installed_servers
 
     flags = " --ask-pass" if ask_pass else ""
     check_backup_order(file, directory, flags=flags)
@@ -42,19 +45,24 @@ def backup(
     if timeout is None:
         limit_only_stalls(access.deadline)
 
-    async def work(target: NewBackup) -> BackupResult:
+    async def work(target: NewBackup) -> tuple[BackupResult, Views]:
         with render.live.reporter(shell.console(stderr=True), quiet=shell.quiet, groups=True) as report:
             async with open_fleet(access, seconds=None, on_exchange=shell.on_exchange) as fleet:
                 session = Session(access.topology, fleet, report, access.deadline)
                 session.warn(access.warnings)
-                return await operation.backup(session, target)
+                result = await operation.backup(session, target)
+                return result, session.views
 
     try:
         with NewBackup(directory) as target:
-            result = run_async(work(target))
+            result, views = run_async(work(target))
     except Interrupted as error:
         hint = "no backup was written; rerun the same command"
         raise Interrupted(error.problems[0].with_hint(hint)) from None
+    binaries = installed_servers(access.topology.servers.command, option="--server PATH")
+    warnings = restore_warnings(binaries, result.shards, views)
+    shell.warn(warnings)
+    result = result._replace(warnings=(*result.warnings, *warnings))
     shell.show(
         document=lambda: render.json.backup(result), text=lambda page: render.transfers.backup(page, result)
     )

@@ -98,32 +98,20 @@ def choose_loader(
     Redis and a Valkey target, Redis is preferred, because it can name the keys that Valkey cannot read.
     `encodings` has the target's settings from `read_encodings`. Raises UsageError.
     """
-    # If the target does not read some file's format by default, its version check must be relaxed.
-    # Otherwise, `file_format_refusal` would already have refused that file.
-    target_is_relaxed = any(non_readers(file.format, views) for file in files)
+    formats = {str(file.path): file.format for file in files}
     reasons = []
     fallback = None
     for binary in binaries:
-        # The functions that compare versions take a `View`, so build one with the binary's INFO field.
-        info = {f"{binary.kind.lower()}_version": binary.version}
-        local = View(name="", ip="", peers=(), info=info)
-        local_format = rdb_format_of(local)
+        obstacle = loader_obstacle(binary, formats, views)
+        if obstacle:
+            reasons.append(obstacle)
+            continue
+        local = _view_of(binary)
         settings = loader_settings(encodings, local)
-        foreign_files = [file for file in files if not rdb_readable(file.format, local_format)]
-        too_recent_files = [file for file in foreign_files if not readable_if_relaxed(file.format, local)]
-        unable = non_readers(local_format, views)  # the target nodes that cannot read this server's dumps
-        if target_is_relaxed:
-            unable = [view for view in unable if not readable_if_relaxed(local_format, view)]
-        if too_recent_files:
-            reasons.append(f"the local {binary.title} cannot load {too_recent_files[0].path}")
-        elif unable:
-            node = unable[0]
-            reasons.append(f"the local {binary.title} writes a format that {server_title(node)} cannot read")
-        elif foreign_files:  # it loads these only with a relaxed version check
-            if fallback is None:
-                fallback = Loader(binary, {**settings, VERSION_CHECK: "relaxed"})
-        else:
+        if all(rdb_readable(file.format, rdb_format_of(local)) for file in files):
             return Loader(binary, settings)
+        if fallback is None:
+            fallback = Loader(binary, {**settings, VERSION_CHECK: "relaxed"})
     if fallback:
         return fallback
     # A node whose format is unknown counts as the oldest.
@@ -131,3 +119,25 @@ def choose_loader(
     message = f"no server on this machine is suitable for reading the files: {join_words(reasons)}."
     hint = f"install {server_title(oldest)}, which the cluster runs, and pass its binary with --server PATH"
     raise UsageError.of("server-not-found", message, hint=hint)
+
+
+def loader_obstacle(binary: Binary, formats: Mapping[str, RdbFormat], views: Views) -> str | None:
+    """Return why a local server cannot carry files to the target, or None. `formats` is keyed by file."""
+    local = _view_of(binary)
+    local_format = rdb_format_of(local)
+    for path, written in formats.items():
+        if not rdb_readable(written, local_format) and not readable_if_relaxed(written, local):
+            return f"the local {binary.title} cannot load {path}"
+    unable = non_readers(local_format, views)  # the target nodes that cannot read this server's dumps
+    # If the target does not read some file's format by default, its version check must be relaxed.
+    # Otherwise, `file_format_refusal` would already have refused that file.
+    if any(non_readers(written, views) for written in formats.values()):
+        unable = [view for view in unable if not readable_if_relaxed(local_format, view)]
+    if unable:
+        return f"the local {binary.title} writes a format that {server_title(unable[0])} cannot read"
+    return None
+
+
+def _view_of(binary: Binary) -> View:
+    """Return a view with only the binary's version, for the functions that compare versions."""
+    return View(name="", ip="", peers=(), info={f"{binary.kind.lower()}_version": binary.version})

@@ -25,8 +25,8 @@ from tests.clients.load import Data
 from tests.harness.asking import with_views
 from tests.harness.cli import ROOT, environment, launch, program, run
 from tests.harness.shards import shards
+from tests.servers.backups import SETTINGS, names_in
 from tests.servers.backups import cluster as cluster
-from tests.servers.backups import names_in
 from tests.servers.pool import finish, problems, read_until
 
 FILES = ["1.rdb", "2.rdb", "3.rdb", "manifest.json", "topology.yaml"]
@@ -260,3 +260,26 @@ def test_a_dead_primary_that_the_topology_lacks_is_named(cluster, tmp_path):
     assert (problem["code"], problem["node"]) == ("shard-unavailable", nodes.addresses[1])
     assert "not in the topology" in problem["message"]
     assert not (tmp_path / "backup").exists()
+
+
+def test_a_backup_that_this_machine_cannot_restore_says_what_to_install(start, tmp_path):
+    nodes = start(1, kind="redis70", password="a-secret", extra=SETTINGS)
+    auth = {"password_env": "SECRET"}
+    options = {"env": {"SECRET": "a-secret", "PATH": str(tmp_path / "nothing")}}
+    file = nodes.file(auth=auth)
+    nodes.up(file, **options)
+
+    def restore(backup, **more):
+        return run("restore", tmp_path / backup, file, "--dry-run", "-o", "json", **options, **more)
+
+    warned = run("backup", file, tmp_path / "first", **options)
+    assert "install the server binary of Redis 7.0" in warned.err
+    assert " kB" in warned.out
+    assert restore("first", exit=2).codes() == ["server-not-found"]
+
+    nodes.file(auth=auth, servers={"command": nodes.servers.binary})
+    assert run("backup", file, tmp_path / "second", "-o", "json", **options).codes("warnings") == []
+    restore("first")
+    saved = (tmp_path / "second/topology.yaml").read_text()
+    assert "slots: 0-16383}" in saved
+    assert [line for line in saved.splitlines() if "auth" in line] == ["auth: {password_env: SECRET}"]
