@@ -90,10 +90,11 @@ def add_steps(page: Page, planned: Plan, moves: Sequence[PlannedMove] = (), *, b
         if kind == "slots-move":
             _add_moves(page, steps, moves, limit)
             continue
-        heading: list[Part] = [f"  {count_of(len(steps), words.STEP_NAMES[kind])}"]
+        heading = f"  {count_of(len(steps), words.STEP_NAMES[kind])}"
         if kind == "epoch":
-            heading.append((_EPOCH_NOTE, DIM))
-        page.line(*heading, hang=4)
+            page.line(heading, (_EPOCH_NOTE, DIM), hang=4)  # the numbers themselves do not matter
+            continue
+        page.line(heading, hang=4)
         if kind == "meet":
             _add_meets(page, steps, limit)
         elif kind == "forget":
@@ -138,8 +139,6 @@ def _add_omitted_count(page: Page, total: int, limit: int) -> None:
 
 def _step_detail(step: Step) -> str:
     match step:
-        case kinds.SetEpoch():
-            return str(step.epoch)
         case kinds.AddSlots() | kinds.BumpEpoch():
             return step.slots.summary
         case kinds.DropSlots():

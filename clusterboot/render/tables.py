@@ -66,6 +66,7 @@ def add_node_table(
 
     If `slow` (the names of the slow nodes) is given, the table also shows each node's activity.
     """
+    rows = [_with_last_place(row) for row in rows]
     row_by_name = {row.name: row for row in rows}
     zone_by_name = {node.name: node.zone or "" for node in topology.nodes}
     mesh_only = topology.slots == "none"
@@ -102,8 +103,8 @@ def add_node_table(
         Column("address", addresses, drop_rank=OPTIONAL + 3, min_width=_NAME_WIDTH),
         Column("role", [] if mesh_only else roles, drop_rank=role_rank),
         Column("slots", [_slots_cell(page, row.slots) for row in shown], drop_rank=slots_rank),
-        Column("keys", keys, drop_rank=OPTIONAL, right=True),
-        Column("memory", memory, drop_rank=3, right=True),
+        Column("keys", keys, drop_rank=3, right=True),
+        Column("memory", memory, drop_rank=OPTIONAL, right=True),
         Column("ops/s", operations, right=True),
         Column("response", responses, right=True),
         # "sees" is dropped first. Its values rarely vary, and `add_link_matrix` shows any missing links.
@@ -114,6 +115,14 @@ def add_node_table(
             "zone", [(sanitize(zone_by_name.get(row.name, "")), DIM) for row in shown], drop_rank=OPTIONAL + 4
         ),
     )
+
+
+def _with_last_place(row: NodeRow) -> NodeRow:
+    """Return the row of a node that does not answer with the place that the other nodes have for it."""
+    place = row.last_place
+    if place is None:
+        return row
+    return row._replace(role=place.role, primary=place.primary, slots=place.slots)
 
 
 def add_busiest_and_slowest(page: Page, rows: Sequence[NodeRow], slow: Set[str]) -> None:
@@ -152,6 +161,8 @@ def _address_cell(row: NodeRow) -> str:
 
 def _role_cell(row: NodeRow, branch: str, topology: Topology) -> str:
     retiring = ", retiring" if row.name in topology.leaving else ""
+    if row.last_place and row.role == "primary" and not row.slots:
+        return "replaced"  # its replica has taken over
     if row.role == "replica" and not branch:  # the tree does not show its primary
         primary = words.node_label(row.primary or "?")
         return f"replica of {sanitize(primary)}{retiring}"

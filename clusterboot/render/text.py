@@ -75,7 +75,7 @@ def _add_outcome(page: Page, result: results.UpResult, *, verbose: bool) -> None
     unchanged = not result.changed
     head = _headline(ready=result.verdict.ready, mesh_only=mesh_only, already=unchanged)
     if unchanged:
-        page.line(head, f": {shape}; nothing to do")
+        page.line(head, f": {shape}; {_nothing_to_do(result)}")
     else:
         page.line(head, f" in {format_seconds(result.seconds)}: {shape}")
     sent = words.count_done([done for done in result.steps if not isinstance(done.step, MoveSlots)])
@@ -94,6 +94,12 @@ def _add_outcome(page: Page, result: results.UpResult, *, verbose: bool) -> None
     if len(result.nodes) <= tables.MAX_NODES:
         page.start_details()
         tables.add_node_table(page, result.topology, result.nodes)
+
+
+def _nothing_to_do(result: results.UpResult) -> str:
+    """Return how to say that a run has no steps, without contradicting its warnings."""
+    is_unfinished = any(warning.kind is Kind.NEEDS_REBALANCE for warning in result.warnings)
+    return "the rest needs --rebalance" if is_unfinished else "nothing to do"
 
 
 def _add_boost(page: Page, boost: results.BoostReport, *, verbose: bool, slow: bool) -> None:
@@ -145,7 +151,7 @@ def _add_already_ready(page: Page, result: results.UpResult, shape: str, open_sl
     elif any(warning.kind is Kind.LOAD_UNKNOWN for warning in result.warnings):
         outcome = "whether slots would move is not known"
     else:
-        outcome = "nothing to do"
+        outcome = _nothing_to_do(result)
     page.line(head, f": {shape}{version}; {outcome}")
     if result.balanced is not None and len(result.topology.nodes) <= tables.MAX_NODES:
         page.start_details()

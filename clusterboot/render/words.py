@@ -140,6 +140,8 @@ def large_count(number: int, noun: str) -> str:
 def format_size(byte_count: int) -> str:
     """Return a number of bytes in the units of maxmemory, in which 1 GB is 1024 MB: "1.2 GB", "340 MB"."""
     value = byte_count / 1024**2
+    if 0 < value < 0.1:
+        return f"{max(1, round(byte_count / 1024))} kB"
     unit = "MB"
     for larger_unit in ("GB", "TB"):
         if abs(value) >= 1024:

@@ -335,8 +335,8 @@ def test_each_screen_is_the_golden_one(name: str) -> None:
     [
         (79, "node role slots keys memory sees state"),
         (78, "node role slots keys memory state"),
-        (72, "node role slots memory state"),
-        (60, "node role slots state"),
+        (72, "node role slots keys state"),
+        (50, "node role slots state"),
     ],
 )
 def test_memory_is_shown_where_there_is_room_and_stands_out_where_a_node_is_nearly_full(
@@ -505,3 +505,12 @@ def test_wide_characters_keep_columns_in_line() -> None:
     draw(partial(plan_text.plan, result=valid(topology)), to)
     table = [line for line in written(to).splitlines() if "primary  " in line]
     assert len({cell_len(line[: line.index("primary")]) for line in table}) == 1
+
+
+@pytest.mark.parametrize("dry_run", [False, True])
+def test_a_run_that_leaves_nodes_retiring_does_not_say_nothing_to_do(dry_run) -> None:
+    pending = Problem("retire-pending", "a has not left.", kind=Kind.NEEDS_REBALANCE)
+    unchanged = formed()._replace(steps=(), boost=None, plan=Plan((), groups=1), started=0)
+    result = unchanged._replace(warnings=(pending,), dry_run=dry_run)
+    shown_words = " ".join(lines_of(lambda to: text.up(to, result), 80)).split()
+    assert "; the rest needs --rebalance" in " ".join(shown_words)

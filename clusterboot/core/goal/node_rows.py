@@ -7,7 +7,9 @@ from collections.abc import Mapping
 from clusterboot.base.slots import NO_SLOTS
 from clusterboot.core.diagnosis.verdict import Verdict
 from clusterboot.core.nodes.memory import memory_and_limit
-from clusterboot.core.nodes.views import Views
+from clusterboot.core.nodes.replication_history import was_promoted
+from clusterboot.core.nodes.views import Peer, Views
+from clusterboot.core.plan.placement import Place
 from clusterboot.core.results import NodeRow
 from clusterboot.topology import Node, Topology
 
@@ -33,6 +35,7 @@ def node_rows(
                 primary=None,
                 slots=NO_SLOTS,
                 state="away",
+                last_place=_last_place(ids.get(node.name, ""), views, name_by_id),
             )
         me = view.me
         used, limit = memory_and_limit(view)
@@ -58,3 +61,31 @@ def node_rows(
         )
 
     return tuple(row(node) for node in topology.nodes)
+
+
+def _last_place(node_id: str, views: Views, name_by_id: Mapping[str, str]) -> Place | None:
+    """Return the place that other nodes list for a node that is away, or None if no node knows it."""
+    lines = views.lines_about(node_id).values()
+    if not lines:
+        return None
+    line = max(lines, key=lambda line: line.epoch)
+    if line.is_replica:
+        primary_id = line.primary_id or ""
+        return Place("replica", name_by_id.get(primary_id, primary_id) or None)
+    slots = line.slots - views.served_slots
+    if slots:
+        return Place("primary", slots=slots)
+    return Place("primary", primary=_successor(line, views))
+
+
+def _successor(replaced: Peer, views: Views) -> str | None:
+    """Return the node that has taken over from a primary, or None if the signs of that are unclear."""
+    elected_since = [
+        view for view in views.primaries if view.me.epoch > replaced.epoch and was_promoted(view)
+    ]
+    if not elected_since:
+        return None
+    # Its shard is one node short now.
+    sizes = {view.name: len(views.shard_of(view)) for view in elected_since}
+    smallest = [name for name, size in sizes.items() if size == min(sizes.values())]
+    return smallest[0] if len(smallest) == 1 else None

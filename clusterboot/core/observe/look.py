@@ -125,9 +125,13 @@ async def look_at(
     persistent = {name: problem for name, problem in away.items() if problem.cause not in Cause.MAY_CLEAR}
     temporary = {name: problem for name, problem in away.items() if problem.cause in Cause.MAY_CLEAR}
     if now() >= wait_end:
-        remark = f"clusterboot waited {duration(now() - start)} for it"
-        temporary = {name: problem.with_remarks(remark) for name, problem in temporary.items()}
+        waited = now() - start
+        temporary = {name: _after_waiting(problem, waited) for name, problem in temporary.items()}
     return look._replace(away=persistent | temporary)  # the persistent problems come first
+
+
+def _after_waiting(problem: Problem, seconds: float) -> Problem:
+    return problem._replace(message=f"{problem.message.removesuffix('.')} (waited {duration(seconds)}).")
 
 
 async def _wait_for_any(

@@ -31,6 +31,7 @@ from clusterboot.core.safety import held_syncs
 from clusterboot.core.safety.ordinary_outages import (
     new_server_remedy,
     ordinary_remedies,
+    replace_address_step,
     resume_step,
     retire_remedy,
 )
@@ -331,7 +332,7 @@ def _former_primary_remedy(
         start,
         READ_LOG_STEP,
         f"only if {' or '.join(names)} has lost its data, start an empty server in its place. If the machine "
-        "is gone, list another one under 'nodes' instead",
+        f"is gone, {replace_address_step(nodes)} in the topology",
     )
     has_hold = bool(held_syncs.release_lines(views))
     command = STATUS if has_hold else REBALANCE  # `up` would wait for a held sync

@@ -173,10 +173,24 @@ def _start_step(nodes: Sequence[AwayNode], views: Views) -> str:
     return f"{start}, and stop here"
 
 
+def _read_log_remark(nodes: Sequence[AwayNode]) -> str:
+    """Return a sentence for servers that may have been started already, and have exited again."""
+    if not all(node.down for node in nodes):
+        return ""
+    return ". If it exits, check its log" if len(nodes) == 1 else ". If one exits, check its log"
+
+
+def replace_address_step(nodes: Sequence[AwayNode]) -> str:
+    """Return the edit that puts empty servers in the places of `nodes`, with their shards and slots."""
+    if len(nodes) == 1:
+        return "replace its address everywhere with an empty server's"
+    return "replace their addresses everywhere with those of empty servers"
+
+
 def _start_only_copy(nodes: Sequence[AwayNode], views: Views) -> Remedy:
     caution = "Without an AOF, unsaved writes are lost, and deleted keys may come back"
     if_lost = f"only if {' or '.join(_names(nodes))} has lost its data, start an empty server in its place"
-    steps = join_steps(f"{_start_step(nodes, views)}. {caution}", if_lost)
+    steps = join_steps(f"{_start_step(nodes, views)}. {caution}{_read_log_remark(nodes)}", if_lost)
     hint = RERUN_STATUS
     if not all(node.down for node in nodes):
         hint += ". List a lost machine under 'retire' instead of 'nodes'"
@@ -197,12 +211,11 @@ def _rejoin(nodes: Sequence[AwayNode], views: Views, *, has_retire: bool) -> Rem
         steps.append(resume_step(paused))
     start = _start_step(nodes, views)
     if former:
-        outcome = "it becomes a replica" if len(nodes) == 1 else "they become replicas"
+        outcome = "it will resync" if len(nodes) == 1 else "they will resync"
         all_former = len(former) == len(nodes)
         whose = inflect("its", nodes) if all_former else f"{join_words(former)}'s"
-        start += f": {outcome}. Copy {whose} data directory first if the last unreplicated writes matter"
-    steps.append(start)
+        start += f": {outcome}. Copy {whose} files first if unreplicated writes matter"
+    steps.append(start + _read_log_remark(nodes))
     remedy = retire_remedy([node.id for node in nodes], append=has_retire)
-    empty_servers = "an empty server" if len(nodes) == 1 else "empty servers"
-    hint = f"if {inflect('it is', nodes)} gone, list {empty_servers} under 'nodes' instead, {remedy['hint']}"
+    hint = f"if {inflect('it is', nodes)} gone, {replace_address_step(nodes)}, {remedy['hint']}"
     return {**remedy, "server_steps": join_steps(*steps), "hint": hint}

@@ -10,13 +10,19 @@ from clusterboot.base.command_lines import config_set_lines
 from clusterboot.base.deadline import note_progress
 from clusterboot.base.slots import Slots
 from clusterboot.core.goal.examine import Goal
+from clusterboot.core.goal.forecast import apply_steps
 from clusterboot.core.nodes.borrowed import SLOT_STATS, has_cpu_stats, with_cpu_stats
 from clusterboot.core.nodes.views import View, group_pairs
 from clusterboot.core.plan.contents import SlotUsage, oversized_slots, stats_on_value
 from clusterboot.core.up.run import Run, poll_goal
 from clusterboot.errors import Kind, NodeFailed, Problem, Refused, refusal, warning
 from clusterboot.events import Note
-from clusterboot.resize.rebalance.slot_survey import describe_top_key, measure_load, read_contents
+from clusterboot.resize.rebalance.slot_survey import (
+    describe_top_key,
+    measure_load,
+    read_contents,
+    script_time,
+)
 
 # Seconds for which load is measured.
 _LOAD_SECONDS = 60
@@ -106,15 +112,37 @@ async def _count_load(run: Run, owners: Sequence[View], retry_note: str) -> dict
             note_progress(-seconds_left, key=("load", retry_note))
             await asyncio.sleep(min(seconds_left, _COUNTDOWN_SECONDS))
 
+    script_time_before = await script_time(run.fleet, owners)
     load = await measure_load(run.fleet, owners, count_down)
+    script_load = await script_time(run.fleet, owners) - script_time_before
     borrowed_names = chain.from_iterable(names_by_value.values())
     await run.boost.revert_borrowed(borrowed_names)
-    if not load:
-        message = f"there is no load to balance: the nodes counted none for any slot in {_LOAD_SECONDS} s."
-        hint = "retry while clients are active, or set 'balance: memory' in the topology file. "
-        hint += "Lua scripts count only if they start with '#!lua'"
-        raise Refused(refusal("no-load", message, hint=hint))
+    run.warn(_check_load(counted=sum(load.values()), in_scripts=script_load))
     return load
+
+
+def _check_load(counted: int, in_scripts: int) -> list[Problem]:
+    """Return a warning if the slots' counters miss most of the load. Raises Refused if they have none.
+
+    Servers assign a script's CPU time to a slot only if the script declares that it stays in that slot.
+    """
+    hint = "start each script with the line '#!lua', or set 'balance: memory' in the topology"
+    if not counted and in_scripts > 0:
+        message = (
+            "the load cannot be balanced: it comes from Lua scripts that the nodes do not count by slot."
+        )
+        raise Refused(refusal("no-load", message, hint=hint))
+    if not counted:
+        message = f"there is no load to balance: the nodes counted none for any slot in {_LOAD_SECONDS} s."
+        retry_hint = "retry while clients are active, or set 'balance: memory' in the topology"
+        raise Refused(refusal("no-load", message, hint=retry_hint))
+    at_least_uncounted = in_scripts - counted  # `counted` may include some of the scripts
+    if at_least_uncounted > counted:
+        message = (
+            "most of the load is ignored: it comes from Lua scripts that the nodes do not count by slot."
+        )
+        return [warning("load-incomplete", message, hint=hint)]
+    return []
 
 
 def _load_unknown_warning(nodes: Sequence[View]) -> Problem:
@@ -138,7 +166,10 @@ def _load_unknown_warning(nodes: Sequence[View]) -> Problem:
 async def _oversized_warnings(run: Run, goal: Goal, contents: SlotUsage) -> list[Problem]:
     """Return warnings about slots that are larger than any primary's share. No move can balance them."""
     nodes = run.topology.without_leaving.nodes
-    weights = [node.weight for node in nodes if goal.target.places[node.name].role == "primary"]
+    places = apply_steps(goal.target.places, chain(*goal.stages))
+    weights = [node.weight for node in nodes if places[node.name].role == "primary"]
+    if not weights:
+        return []  # the plan ends before the new primaries take over
     largest_share_percent = 100 * max(weights) / sum(weights)
     warnings = []
     for slot in oversized_slots(weights, contents)[:_MAX_WARNINGS]:

@@ -9,6 +9,7 @@ short of the node's total memory. In that case, all of the node's keys are measu
 from __future__ import annotations
 
 import asyncio
+import re
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
@@ -30,7 +31,7 @@ from clusterboot.core.nodes.views import View, group_pairs
 from clusterboot.core.plan.contents import SlotUsage, no_stats_refusal
 from clusterboot.errors import Refused
 from clusterboot.topology.model import Balance
-from clusterboot.wire.ask import Asker, Pacing, as_text
+from clusterboot.wire.ask import COMMAND_STATS, Asker, Pacing, as_text
 from clusterboot.wire.replies import Command, as_list, as_strings
 
 # Keys sampled per slot. With only ten keys, one big key made the estimated shares of memory wrong by up to 24
@@ -53,6 +54,8 @@ _TOLERATED_BYTES_PER_KEY = 30
 _MAX_KEY_CHARS = 100
 # Seconds spent finding the hottest key.
 _HOTKEYS_SECONDS = 2
+# In INFO commandstats, the CPU time of EVAL, EVALSHA and their read-only forms.
+_SCRIPT_TIME = re.compile(r"^cmdstat_eval\w*:calls=\d+,usec=(\d{1,19})", re.MULTILINE)
 _INFO_MEMORY: Command = ("INFO", "memory")
 _HOTKEYS_GET: Command = ("HOTKEYS", "GET")  # since Redis 8.6
 
@@ -118,6 +121,15 @@ async def measure_load(
         for slot, time in new_times.items():
             time_spent[slot] = time - old_times.get(slot, 0)
     return {slot: time for slot, time in time_spent.items() if time > 0}
+
+
+async def script_time(fleet: Asker, owners: Sequence[View]) -> int:
+    """Return the CPU time in µs that these nodes have spent on scripts so far. Raises NodeFailed."""
+    replies = await asyncio.gather(*(fleet.ask(view.name, COMMAND_STATS) for view in owners))
+    total = 0
+    for [stats] in replies:
+        total += sum(int(time) for time in _SCRIPT_TIME.findall(as_text(stats)))
+    return total
 
 
 async def describe_top_key(

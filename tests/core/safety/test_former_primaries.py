@@ -44,9 +44,9 @@ def test_the_ordinary_advice_is_short_and_covers_a_machine_that_is_gone() -> Non
     world = failed_over()
     problem = advice(world)["a"]
     assert problem.advice == (
-        "1. start a with its data, and stop here: it becomes a replica. Copy its data directory first if the "
-        "last unreplicated writes matter\n"
-        "2. if it is gone, list an empty server under 'nodes' instead, "
+        "1. start a with its data, and stop here: it will resync. Copy its files first if "
+        "unreplicated writes matter. If it exits, check its log\n"
+        "2. if it is gone, replace its address everywhere with an empty server's, "
         f"""add 'retire: ["{world["a"].id}"]' to the topology, then run '{REBALANCE}'"""
     )
     assert (problem.retire, problem.commands) == ((world["a"].id,), (REBALANCE,))

@@ -58,7 +58,12 @@ ORDINARY = {
     "a replacement": (living(shards("A")), "x", DOWN, "start x, or fix its address"),
     "a typo": (living(shards()).only("abBcC"), "x", DOWN, "fix the address of x in the topology: the other"),
     "a wrong bind": (living(shards()).only("abBcC"), "A", DOWN, "check 'bind', the firewall"),
-    "a replica": (living(shards("A")), "A", DOWN, "1. start A with its data, and stop here\n"),
+    "a replica": (
+        living(shards("A")),
+        "A",
+        DOWN,
+        "1. start A with its data, and stop here. If it exits, check",
+    ),
     "a replica's host": (living(shards("A")), "A", NO_ROUTE, "1. start A with its data, or repair the"),
     "a host": (living(failed_over("aB")), "aB", NO_ROUTE, "1. start a and B with their data, or repair"),
     "a paused replica": (living(shards("A")), "A", PAUSED, "1. resume A "),

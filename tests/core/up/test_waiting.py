@@ -89,8 +89,8 @@ def test_without_wait_a_node_that_is_away_ends_the_run_at_once() -> None:
 
 def test_after_waiting_in_vain_every_missing_node_is_named_with_its_last_problem() -> None:
     ended = run(Late({"b": [(9, REFUSED), (FOREVER, SILENT)], "d": [(FOREVER, REFUSED)]}), 20)
-    waited = ("clusterboot waited 20 s for it",)
-    assert errors(ended) == [(SILENT, "b", waited), (REFUSED, "d", waited)]
+    assert errors(ended) == [(SILENT, "b", ()), (REFUSED, "d", ())]
+    assert all(problem.message.endswith(" (waited 20 s).") for problem in ended.ended.problems)
     assert ended.ended.exit is Exit.NODE
     assert 20 <= ended.seconds < 21
 
@@ -127,7 +127,8 @@ def test_a_run_that_waited_for_nodes_is_ready_after_they_came(
 
 def test_a_time_limit_bounds_the_wait_and_leaves_time_to_name_the_nodes() -> None:
     ended = run(Late({"b": [(FOREVER, REFUSED)]}), 60, timeout=10)
-    assert errors(ended) == [(REFUSED, "b", ("clusterboot waited 8.3 s for it",))]
+    assert errors(ended) == [(REFUSED, "b", ())]
+    assert ended.ended.problems[0].message.endswith(" (waited 8.3 s).")
     assert ended.seconds < 10
 
 

@@ -222,6 +222,7 @@ def test_measuring_load_over_and_over_is_not_progress(monkeypatch: pytest.Monkey
         deadline = Deadline(60, bounded=False)
         boost = SimpleNamespace(revert_borrowed=nothing)
         run: Any = SimpleNamespace(fleet=None, report=lambda _: None, boost=boost, deadline=deadline)
+        run.warn = lambda _: None
         with suppress(TimeoutError):
             async with deadline.enforced():
                 for why in ("", *[" again"] * 10):
@@ -230,3 +231,16 @@ def test_measuring_load_over_and_over_is_not_progress(monkeypatch: pytest.Monkey
 
     monkeypatch.setattr(balance, "measure_load", count_load)
     assert 120 < virtual_clock.run(main()) < 180
+
+
+@pytest.mark.parametrize(
+    ("counted", "in_scripts", "codes"), [(100, 0, []), (100, 150, []), (100, 250, ["load-incomplete"])]
+)
+def test_a_warning_says_if_scripts_cause_most_of_the_load_uncounted(counted, in_scripts, codes):
+    assert [problem.code for problem in balance._check_load(counted, in_scripts)] == codes
+
+
+@pytest.mark.parametrize(("in_scripts", "words"), [(0, "there is no load"), (5, "Lua scripts")])
+def test_without_counted_load_the_refusal_says_whether_scripts_ran(in_scripts, words):
+    with pytest.raises(Refused, match=words):
+        balance._check_load(counted=0, in_scripts=in_scripts)
