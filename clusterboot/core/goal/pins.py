@@ -23,7 +23,10 @@ def pin_warnings(topology: Topology, forecast: Forecast, views: Views) -> Iterat
             f"{name} and {primary} are in one shard, but the topology lists both as primaries. So this run "
             f"moves {name} to another shard."
         )
-        hint = "to keep them together, list only one as a primary; 'slots' and 'replica_of' also imply that"
+        hint = (
+            "to keep them together, list only one as a primary. A node also counts as one if it has 'slots' "
+            "or is named in a 'replica_of'"
+        )
         yield warning("primaries-in-one-shard", message, name, peer=primary, hint=hint)
     undoing = _undoing_failovers(topology, forecast, views)
     failovers = [step for step in undoing if step.node not in pushed_out]

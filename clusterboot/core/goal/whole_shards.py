@@ -64,8 +64,12 @@ def _ranked_pairs(topology: Topology, current: Places, final: FinalTarget) -> li
     for old in drained:
         for new in new_primaries:
             want = wanted[new]
-            assigned = len(want & owned[old]) if isinstance(want, Slots) else 0
-            kept = assigned if isinstance(want, Slots) else shares[new]
+            if isinstance(want, Slots):
+                assigned = len(want & owned[old])
+                kept = assigned
+            else:
+                assigned = 0
+                kept = shares[new]
             if kept > len(owned[old]) / 2:
                 is_attached = new in current and current[new].primary == old
                 ranks[old, new] = (assigned, is_attached, followers[old, new])

@@ -76,8 +76,8 @@ def _whole_shard_refusals(restarts: Iterable[Restart], views: Views) -> Iterator
             f"the command restarts {join_few(step.group)} together, and the primary {primary} has no replica "
             "elsewhere that could take over."
         )
-        hint = "restart one server at a time, with {host} and {port} in the command; or give that primary a "
-        hint += f"replica elsewhere, with the same 'shard' on both in the topology and '{REBALANCE}'"
+        hint = "restart one server at a time, with {host} and {port} in the command; or give the primary and "
+        hint += f"a replica on another host the same 'shard' in the topology, and run '{REBALANCE}'"
         yield refusal("shard-restarts-together", message, primary, hint=hint)
         return
 
