@@ -6,6 +6,7 @@ import asyncio
 from collections import defaultdict
 from collections.abc import Sequence
 from contextlib import AsyncExitStack
+from enum import Enum, auto
 from typing import cast
 
 from clusterboot.base.slots import SLOT_COUNT, Slots, slots_of
@@ -28,8 +29,16 @@ from clusterboot.wire.replies import Rejected, raise_errors
 
 # These replies mean that the command did not run. It is retried once an owner serves its slot.
 _RETRYABLE_ERRORS = ("MOVED ", "ASK ", "TRYAGAIN ", "CLUSTERDOWN ")
-# Max bytes in the reply to one command.
+# Max bytes in a short reply.
 _MAX_REPLY_BYTES = 2**16
+
+
+class Replies(Enum):
+    """The replies that commands may get."""
+
+    SHORT = auto()  # a status or a number
+    BIG = auto()  # also a string of any size
+    NESTED = auto()  # also a list, which takes much longer to parse
 
 
 def _is_retryable(reply: RawReply) -> bool:
@@ -59,15 +68,22 @@ class Router:
                 end = high + 1
                 slot_count = end - low
                 self.owners[low:end] = [view.name] * slot_count
+        # If one node has all slots, commands need not be sorted by node.
+        first_owner = self.owners[0]
+        self._only_owner = first_owner if self.owners.count(first_owner) == SLOT_COUNT else ""
 
     async def ask(
-        self, label: str, slots: Sequence[int], commands: Sequence[bytes | Pieces]
+        self,
+        label: str,
+        slots: Sequence[int],
+        commands: Sequence[bytes | Pieces],
+        expected: Replies = Replies.SHORT,
     ) -> list[RawReply]:
         """Send each command to its slot's owner, and return the replies in order.
 
         `label` is the name that all of `commands` share, such as RESTORE.
         """
-        replies = await self.ask_once(label, slots, commands)
+        replies = await self.ask_once(label, slots, commands, expected)
         while any_rejected(replies):
             retry_indexes = [index for index, reply in enumerate(replies) if _is_retryable(reply)]
             if not retry_indexes:
@@ -76,7 +92,7 @@ class Router:
             retry_commands = [commands[index] for index in retry_indexes]
             first_error = replies[retry_indexes[0]]
             await self._wait_for(Slots.from_numbers(retry_slots), first_error)
-            retried = await self.ask_once(label, retry_slots, retry_commands)
+            retried = await self.ask_once(label, retry_slots, retry_commands, expected)
             for index, reply in zip(retry_indexes, retried, strict=True):
                 replies[index] = reply
         if self._session.waiting:  # clear the note that `_wait_for` has shown
@@ -101,9 +117,16 @@ class Router:
             raise_errors(self.owners[slot], reply)
 
     async def ask_once(
-        self, label: str, slots: Sequence[int], commands: Sequence[bytes | Pieces]
+        self,
+        label: str,
+        slots: Sequence[int],
+        commands: Sequence[bytes | Pieces],
+        expected: Replies = Replies.SHORT,
     ) -> list[RawReply]:
         """Like `ask`, but never retry, because a retry could reorder the commands for one key."""
+        if self._only_owner and commands:
+            self.asked_nodes.add(self._only_owner)
+            return await self._send(self._only_owner, label, commands, expected)
         owners = self.owners
         nodes = [owners[slot] for slot in slots]
         commands_by_node: defaultdict[str, list[bytes | Pieces]] = defaultdict(list)
@@ -112,7 +135,7 @@ class Router:
         self.asked_nodes |= commands_by_node.keys()
 
         async def send_to(node: str) -> list[RawReply]:
-            return await self._send(node, label, commands_by_node[node])
+            return await self._send(node, label, commands_by_node[node], expected)
 
         replies_by_node, problems = await ask_all(commands_by_node, send_to)
         if problems:
@@ -125,19 +148,22 @@ class Router:
         unread = {node: iter(replies) for node, replies in replies_by_node.items()}
         return [next(unread[node]) for node in nodes]
 
-    async def _send(self, node: str, label: str, commands: list[bytes | Pieces]) -> list[RawReply]:
+    async def _send(
+        self, node: str, label: str, commands: Sequence[bytes | Pieces], expected: Replies
+    ) -> list[RawReply]:
         connection = self._connections.get(node)
         # Reconnect if necessary, because a server closes idle connections after its `timeout`.
         if connection is None or connection.closed:
             connection = await self._stack.enter_async_context(self._session.fleet.raw(node))
             self._connections[node] = connection
             await connection.select(self.database)
-        return await self._exchange(connection, label, pipeline(commands), len(commands))
-
-    async def _exchange(
-        self, connection: RawConnection, label: str, commands: Pieces, count: int
-    ) -> list[RawReply]:
-        return await connection.ask(label, commands, count, max_bytes=count * _MAX_REPLY_BYTES)
+        request = pipeline(commands)
+        count = len(commands)
+        if expected is Replies.NESTED:
+            return cast("list[RawReply]", await connection.ask_nested(label, request, count))
+        if expected is Replies.BIG:
+            return await connection.ask(label, request, count)
+        return await connection.ask(label, request, count, max_bytes=count * _MAX_REPLY_BYTES)
 
     async def _wait_for(self, slots: Slots, reply: RawReply) -> None:
         """Report that the `slots` got this error `reply`, pause briefly, and then refresh the slot owners."""
@@ -168,13 +194,3 @@ class Routers:
             self._router_by_worker[stack] = Router(self._session, self._views, database=database, stack=stack)
             stack.callback(self._router_by_worker.pop, stack)  # forget the router when its worker ends
         return self._router_by_worker[stack]
-
-
-class NestedRouter(Router):
-    """A router for commands whose replies may be big or may be lists. Its replies are `Nested` values."""
-
-    async def _exchange(
-        self, connection: RawConnection, label: str, commands: Pieces, count: int
-    ) -> list[RawReply]:
-        replies = await connection.ask_nested(label, commands, count)
-        return cast("list[RawReply]", replies)

@@ -114,7 +114,8 @@ class Speed(NamedTuple):
             size = format_size(last.size)
             if byte_rate := self.rate("size"):
                 size += f" ({format_size(int(byte_rate))}/s)"
-            yield size
+            if last.size:  # a pass over the key names reads no values
+                yield size
         elif last.keys or last.total_keys:
             if is_done:
                 yield f"{last.keys:,} keys"
@@ -152,7 +153,7 @@ _PHASE_LABELS: dict[PhaseName, str] = {
     "move": "rebalance",
 }
 # In these phases, each change of the detail begins a new stage.
-_STAGED_PHASES = frozenset({"move", "retire", "roll", "check", "follow"})
+_STAGED_PHASES = frozenset({"move", "retire", "roll", "check", "compare", "follow"})
 
 # The exceptions that writing to a closed pipe or stream raises. SystemExit is included because rich turns a
 # broken pipe into SystemExit. A closed stream must not stop a run that still has timers to revert.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from io import BytesIO
 from typing import TypeAlias
 
 from clusterboot.wire.replies import Rejected
@@ -20,6 +21,9 @@ _NO_BODY = -1
 # Lists may be nested this deep. That leaves room for the reply to COMMAND, which has ten levels.
 _MAX_DEPTH = 16
 _MAX_LINE_BYTES = 2**16
+# Looking up the header of a short string or list is three times as fast as parsing it.
+_STRING_LENGTHS = {b"$%d\r\n" % length: length for length in range(256)}
+_LIST_LENGTHS = {b"*%d\r\n" % length: length for length in range(256)}
 
 
 class _Incomplete(Exception):
@@ -36,44 +40,59 @@ def parse_values(data: bytes) -> tuple[list[Nested], list[int], int]:
     """
     values: list[Nested] = []
     ends: list[int] = []
-    position = 0
+    stream = BytesIO(data)
+    size = len(data)
     try:
         while True:  # until the data runs out
-            items, position = _read_items(data, position, count=1, depth=0)
-            values += items
-            ends.append(position)
+            line = stream.readline()
+            if line in _LIST_LENGTHS:
+                values.append(_read_items(stream, size, _LIST_LENGTHS[line], depth=1))
+            else:
+                values.append(_read_value(stream, size, line, depth=0))
+            ends.append(stream.tell())
     except _Incomplete as incomplete:
         needed_size = incomplete.args[0]
-        missing_bytes = needed_size - len(data)
+        missing_bytes = needed_size - size
         return values, ends, missing_bytes
 
 
-def _read_items(data: bytes, position: int, count: int, depth: int) -> tuple[list[Nested], int]:
-    """Read `count` values from `position`. Return the values, and the position after the last one."""
+def _read_items(stream: BytesIO, size: int, count: int, depth: int) -> list[Nested]:
+    """Read the `count` items of a list. `size` is that of the whole stream."""
     items: list[Nested] = []
-    size = len(data)
     for _ in range(count):
-        line_end = data.find(b"\r\n", position)
-        if line_end < 0:
-            if size - position > _MAX_LINE_BYTES:
-                raise ValueError("line is too long")
+        line = stream.readline()
+        length = _STRING_LENGTHS.get(line)
+        if length is None:
+            items.append(_read_value(stream, size, line, depth))
+            continue
+        items.append(stream.read(length))
+        if len(stream.read(2)) < 2:  # a \r\n follows the string
             raise _Incomplete(size + 1)
-        kind = data[position]
-        text = data[position + 1 : line_end]
-        position = line_end + 2  # after the \r\n
-        length = int(text) if kind in _KINDS_WITH_LENGTH else _NO_BODY
-        if kind == _STRING and length >= 0:
-            end = position + length
-            if end + 2 > size:  # a \r\n follows the string
-                raise _Incomplete(end + 2)
-            items.append(data[position:end])
-            position = end + 2
-        elif kind == _LIST and length >= 0 and depth < _MAX_DEPTH:
-            inner, position = _read_items(data, position, count=length, depth=depth + 1)
-            items.append(inner)
-        else:  # this also rejects an invalid length, and a list that is nested too deeply
-            items.append(_one_line_value(kind, text))
-    return items, position
+    return items
+
+
+def _read_value(stream: BytesIO, size: int, line: bytes, depth: int) -> Nested:
+    """Read the rest of the value that begins with `line`."""
+    if len(line) > _MAX_LINE_BYTES:
+        raise ValueError("line is too long")
+    if not line.endswith(b"\n"):
+        raise _Incomplete(size + 1)
+    if not line.endswith(b"\r\n"):
+        raise ValueError("not a valid RESP2 reply")
+    kind = line[0]
+    text = line[1:-2]
+    length = int(text) if kind in _KINDS_WITH_LENGTH else _NO_BODY
+    if kind == _STRING and length >= 0:
+        end = stream.tell() + length + 2  # a \r\n follows the string
+        if end > size:
+            raise _Incomplete(end)
+        string = stream.read(length)
+        stream.seek(end)
+        return string
+    if kind == _LIST and length >= 0 and depth < _MAX_DEPTH:
+        return _read_items(stream, size, length, depth + 1)
+    # This also rejects an invalid length, and a list that is nested too deeply.
+    return _one_line_value(kind, text)
 
 
 def _one_line_value(kind: int, text: bytes) -> Nested:

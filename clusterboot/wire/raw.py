@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import fcntl
-import re
 import sys
 import termios
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
@@ -42,7 +41,6 @@ _CHUNK_BYTES = 2**20
 _MAX_LINE_BYTES = 2**16
 _CACHED_SIZES = 1000
 _OK = b"+OK\r\n"
-_INTEGERS = re.compile(rb"(?::-?[0-9]+\r\n)+")
 _SIZE_BY_HEADER = {b"$%d" % size: size for size in range(_CACHED_SIZES)}
 _COMMON_REPLIES: dict[bytes, RawReply] = {b":-1": -1, b"$-1": None}
 # `_parse` returns this when it has parsed all the data. No bytes remain, the next reply needs at least 1
@@ -120,6 +118,14 @@ async def write_chunks(
     writer.write(data[start:])
 
 
+def _has_only_integers(data: bytes) -> bool:
+    """Return whether `data` consists of complete integer replies. A pattern would take ten times as long."""
+    if not data.startswith(b":") or not data.endswith(b"\r\n"):
+        return False
+    without_numbers = data.translate(None, delete=b"-0123456789")
+    return without_numbers == b":\r\n" * (len(without_numbers) // 3)
+
+
 def _take_string_lines(size: int, lines: Iterable[bytes]) -> list[bytes]:
     """Take the lines of one string from `lines`. The string has `size` bytes, including its line breaks.
 
@@ -157,8 +163,8 @@ class RawConnection:
 
     @property
     def closed(self) -> bool:
-        """Whether the node has closed the connection."""
-        return self._reader.at_eof()
+        """Whether the node has closed the connection, or something in between has reset it."""
+        return self._reader.at_eof() or self._reader.exception() is not None
 
     async def ask(
         self,
@@ -354,7 +360,7 @@ class RawConnection:
             if data == _OK * ok_count:
                 replies += [b"OK"] * ok_count
                 return _ALL_PARSED
-        if _INTEGERS.fullmatch(data):
+        if _has_only_integers(data):
             replies += map(int, data[1:].split(b":"))  # `int` ignores the line ends
             return _ALL_PARSED
         # Split all the data at once, which is much faster than reading reply by reply. Copying keys spends

@@ -7,7 +7,7 @@ This design lets many checks share one pipeline. It also lets a check read a big
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Sequence
 from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
@@ -34,6 +34,8 @@ PIECE_BYTES = 2**20
 _PIECE_ELEMENTS = 1000
 # A dump ends with its RDB format and a checksum.
 _FOOTER_BYTES = 10
+# The RDB types of streams in Redis 7.0 and 7.2. They differ only in a time that is stored for each consumer.
+_ALIKE_STREAM_TYPES = (bytes([19]), bytes([21]))
 # A HyperLogLog starts with one of these headers (dense or sparse). Its cached count and its registers follow.
 _HLL_HEADERS = (b"HYLL\0\0\0\0", b"HYLL\1\0\0\0")
 _HLL_COUNT_START = 8
@@ -56,6 +58,8 @@ class Key(NamedTuple):
 
 def ttl_difference(source: int, target: int, tolerance: int) -> str:
     """Return how two replies to PTTL differ. A key that is about to expire may be missing on one side."""
+    if source >= 0 and target >= 0:
+        return NO_DIFFERENCE if abs(source - target) <= tolerance else TTL_DIFFERS
     both_gone_or_expiring = all(ttl == MISSING or 0 <= ttl <= tolerance for ttl in (source, target))
     if both_gone_or_expiring:
         return NO_DIFFERENCE
@@ -63,9 +67,7 @@ def ttl_difference(source: int, target: int, tolerance: int) -> str:
         return ONLY_IN_SOURCE
     if source == MISSING:
         return ONLY_IN_TARGET
-    if NO_TTL in (source, target):
-        return NO_DIFFERENCE if source == target else TTL_DIFFERS
-    return NO_DIFFERENCE if abs(source - target) <= tolerance else TTL_DIFFERS
+    return NO_DIFFERENCE if source == target else TTL_DIFFERS  # at least one side has no TTL
 
 
 def is_read_in_pieces(kind: bytes) -> bool:
@@ -171,7 +173,7 @@ def _check_sorted_set(key: Key) -> Check:
         source, target = yield from _ask_both(b"ZRANGE", key.name, start, start + count - 1, b"WITHSCORES")
         source_members = source[::2]
         target_members = target[::2]
-        if source_members != target_members or _scores(source) != _scores(target):
+        if source_members != target_members or scores_of(source) != scores_of(target):
             return VALUE_DIFFERS
         is_last = len(source_members) < count
         if is_last:
@@ -179,7 +181,7 @@ def _check_sorted_set(key: Key) -> Check:
         start += count
 
 
-def _scores(members_and_scores: list[bytes]) -> list[float]:
+def scores_of(members_and_scores: list[bytes]) -> list[float]:
     """Return the scores as numbers, because server versions print the same score with different digits."""
     return list(map(float, members_and_scores[1::2]))
 
@@ -349,7 +351,15 @@ def same_dump(source: bytes | None, target: bytes | None) -> bool:
         return False
     if len(source) <= _FOOTER_BYTES:
         return False  # too short to be a dump: without the footer, nothing would be left to compare
-    return source[:-_FOOTER_BYTES] == target[:-_FOOTER_BYTES]
+    if source[:-_FOOTER_BYTES] == target[:-_FOOTER_BYTES]:
+        return True
+    are_streams = source[:1] in _ALIKE_STREAM_TYPES and target[:1] in _ALIKE_STREAM_TYPES
+    return are_streams and source[1:-_FOOTER_BYTES] == target[1:-_FOOTER_BYTES]
+
+
+def different_dumps(source: Sequence[bytes | None], target: Sequence[bytes | None]) -> list[int]:
+    """Return the positions at which two lists of dumps differ."""
+    return [index for index, is_same in enumerate(map(same_dump, source, target)) if not is_same]
 
 
 _CHECKS: dict[bytes, Callable[[Key], Check]] = {

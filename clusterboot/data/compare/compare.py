@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from clusterboot.data.compare.comparison import Comparison, look_at_side
+from clusterboot.data.compare.comparison import Comparison
+from clusterboot.data.compare.sides import look_at_side
 from clusterboot.data.results import CompareResult
 from clusterboot.data.session import Session
 from clusterboot.data.sources.live_session import LiveSession

@@ -16,7 +16,7 @@ from clusterboot.core.control.replica_wait import catches_up_within
 from clusterboot.core.nodes.memory import is_full
 from clusterboot.core.nodes.views import View, Views
 from clusterboot.core.safety.fence import fenced_problem, is_fenced
-from clusterboot.data.compare.comparison import Side
+from clusterboot.data.compare.sides import Side
 from clusterboot.data.counts import count_flushes, increase
 from clusterboot.data.migrate import refusals
 from clusterboot.data.migrate.cutover_timing import ROUND_SHARE, slow_round_problem

@@ -18,7 +18,7 @@ from clusterboot.data.migrate.feed import Feed
 from clusterboot.data.migrate.refusals import differing_problem, obstacle_problem
 from clusterboot.data.migrate.writes import read_count_commands
 from clusterboot.data.restore.key_writer import KeyWriter
-from clusterboot.data.router import NestedRouter, Router
+from clusterboot.data.router import Replies, Router
 from clusterboot.data.session import Session
 from clusterboot.data.sources.batches import KeyReader, Origin, Values
 from clusterboot.errors import NodeFailed, OutOfTime, error_from
@@ -56,7 +56,6 @@ class Follower:
         self._writer = writer
         self._reader = KeyReader(origin, database=0, stack=stack)
         self._target = Router(session, writer.views, database=0, stack=stack)
-        self._replayer = NestedRouter(session, writer.views, database=0, stack=stack)
         self.copying: set[bytes] = set()
 
     async def collect(self) -> None:
@@ -152,7 +151,7 @@ class Follower:
         for start in range(0, len(replays), _REPLAYS_PER_REQUEST):
             end = start + _REPLAYS_PER_REQUEST
             commands = [encode_command(*words) for _, words in replays[start:end]]
-            replies += await self._replayer.ask_once("replay", slots[start:end], commands)
+            replies += await self._target.ask_once("replay", slots[start:end], commands, Replies.NESTED)
         if not any_rejected(replies):
             return
         for slot, reply, (keys, _) in zip(slots, replies, replays, strict=True):

@@ -11,7 +11,7 @@ from clusterboot.base.wording import quoted_key
 from clusterboot.core.keys.differences import TTL_DIFFERS, UNCOMPARABLE
 from clusterboot.core.keys.functions import Libraries, Library, read_libraries
 from clusterboot.core.nodes.views import to_int
-from clusterboot.data.compare.comparison import Side
+from clusterboot.data.compare.sides import Side
 from clusterboot.data.counts import with_fresh_info
 from clusterboot.data.migrate.cutover_timing import CatchUp, slow_round_problem
 from clusterboot.data.migrate.follower import Follower

@@ -30,7 +30,8 @@ from clusterboot.core.nodes.views import Views
 from clusterboot.core.plan.keepers import serving_nodes
 from clusterboot.core.safety.fence import is_fenced
 from clusterboot.data.backup.snapshot import check_backlog
-from clusterboot.data.compare.comparison import Comparison, Side, look_at_side
+from clusterboot.data.compare.comparison import Comparison
+from clusterboot.data.compare.sides import Side, look_at_side
 from clusterboot.data.migrate import members, refusals
 from clusterboot.data.migrate.backlog import Backlog
 from clusterboot.data.migrate.cutover import Cutover

@@ -1,0 +1,143 @@
+"""Finds the differences among some keys. Each step costs more per key, and gets only the keys left over.
+
+1. The TTLs, which also show the keys that one side lacks.
+2. The dumps. Equal values may still have different dumps, because encodings and orders vary.
+3. The elements of small values, with one command for each key.
+4. The full checks of `differences`. Only they can find that two values differ.
+"""
+
+from __future__ import annotations
+
+import asyncio
+
+from clusterboot.base.slots import slots_of
+from clusterboot.core.keys import differences
+from clusterboot.core.keys.differences import MISSING, PIECE_BYTES, Check, Key
+from clusterboot.data.compare.listings import Listing, listing_for
+from clusterboot.data.compare.sides import Readers, per_key
+from clusterboot.wire.ask import now
+from clusterboot.wire.raw import encode_command
+from clusterboot.wire.replies import Rejected
+
+# Two TTLs count as equal if they differ by at most this much, plus the time that it took to read them.
+_TOLERANCE_MS = 1000
+
+# Whether a key's fields may have TTLs on the source, and on the target.
+_FieldTtls = tuple[bool, bool]
+
+
+async def find_differences(
+    readers: Readers, keys: list[bytes], slots: list[int], sizes: list[int]
+) -> dict[bytes, str]:
+    """Return the kind of difference for each key that differs. `sizes` has the keys' memory on the source."""
+    ttl_request = per_key("PTTL", keys, slots)
+    start = now()
+    source_ttls, target_ttls = await readers.ask_both(ttl_request)
+    tolerance = _TOLERANCE_MS + int(1000 * (now() - start))
+    field_ttl_support = (readers.source.supports_field_ttls, readers.target.supports_field_ttls)
+    differing = {}
+    unsettled: dict[bytes, _FieldTtls] = {}
+    small_keys = []
+    small_slots = []
+    for key, slot, size, source_ttl, target_ttl in zip(
+        keys, slots, sizes, source_ttls, target_ttls, strict=True
+    ):
+        difference = differences.NO_DIFFERENCE
+        if source_ttl != target_ttl:
+            difference = differences.ttl_difference(source_ttl, target_ttl, tolerance)
+        if source_ttl == MISSING or target_ttl == MISSING:
+            if not difference:
+                continue
+            holder = readers.target if source_ttl == MISSING else readers.source
+            # A key that exists on only one side may be a hash whose fields have all expired, so check it.
+            if holder.supports_field_ttls:
+                unsettled[key] = field_ttl_support
+            else:
+                differing[key] = difference
+            continue
+        if difference:
+            differing[key] = difference  # if the values differ too, that replaces this entry below
+        if size <= PIECE_BYTES:
+            small_keys.append(key)
+            small_slots.append(slot)
+        else:  # check a big key by value, because its DUMP would block the server
+            unsettled[key] = field_ttl_support
+    unsettled |= await _compare_small_values(readers, small_keys, small_slots)
+    if not unsettled:
+        return differing
+    size_by_key = dict(zip(keys, sizes, strict=True))
+    checks = {}
+    for key, field_ttls in unsettled.items():
+        facts = Key(name=key, size=size_by_key[key], tolerance=tolerance, field_ttls=field_ttls)
+        checks[key] = differences.check_value(facts)
+    return differing | await _run_checks(readers, checks)
+
+
+async def _compare_small_values(
+    readers: Readers, keys: list[bytes], slots: list[int]
+) -> dict[bytes, _FieldTtls]:
+    """Return the keys that neither their dumps nor their elements show to be equal."""
+    source_dumps, target_dumps = await readers.ask_both(per_key("DUMP", keys, slots))
+    unsettled = {}
+    listings = {}
+    for index in differences.different_dumps(source_dumps, target_dumps):
+        key = keys[index]
+        source_dump = source_dumps[index]
+        target_dump = target_dumps[index]
+        if listing := listing_for(source_dump, target_dump):
+            listings[key] = listing
+        else:
+            unsettled[key] = (_has_field_ttls(source_dump), _has_field_ttls(target_dump))
+    for key in await _compare_elements(readers, listings):
+        unsettled[key] = (False, False)  # a hash with field TTLs has no listing
+    return unsettled
+
+
+async def _compare_elements(readers: Readers, listings: dict[bytes, Listing]) -> list[bytes]:
+    """Return the keys for which the two sides do not list the same elements."""
+    if not listings:
+        return []
+    slots = slots_of(list(listings))
+    names = [listing.command for listing in listings.values()]
+    encoded = [encode_command(listing.command, key, *listing.options) for key, listing in listings.items()]
+    source_replies, target_replies = await asyncio.gather(
+        readers.source.ask_nested(names, slots, encoded), readers.target.ask_nested(names, slots, encoded)
+    )
+    rows = zip(listings.items(), source_replies, target_replies, strict=True)
+    return [key for (key, listing), source, target in rows if not listing.is_same(source, target)]
+
+
+def _has_field_ttls(dump: bytes | None) -> bool:
+    if not dump:
+        return False
+    value_type = dump[0]
+    return value_type in differences.FIELD_TTL_TYPES
+
+
+async def _run_checks(readers: Readers, checks: dict[bytes, Check]) -> dict[bytes, str]:
+    """Run all checks side by side, and return the differences.
+
+    A check is a generator. It yields a pair of commands, one for each side, and receives the two replies.
+    When it is done, it returns the difference, if there is one.
+    """
+    differing = {}
+    commands = {key: next(check) for key, check in checks.items()}  # each key's next command for both sides
+    while commands:
+        keys = list(commands)
+        source_commands = [words for words, _ in commands.values()]
+        target_commands = [words for _, words in commands.values()]
+        source_replies, target_replies = await asyncio.gather(
+            readers.source.run(keys, source_commands), readers.target.run(keys, target_commands)
+        )
+        commands = {}
+        for key, source_reply, target_reply in zip(keys, source_replies, target_replies, strict=True):
+            if isinstance(source_reply, Rejected) or isinstance(target_reply, Rejected):
+                differing[key] = differences.VALUE_DIFFERS
+                continue
+            try:
+                commands[key] = checks[key].send((source_reply, target_reply))
+            except StopIteration as done:
+                difference = done.value
+                if difference:
+                    differing[key] = difference
+    return differing

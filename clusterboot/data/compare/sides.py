@@ -1,0 +1,138 @@
+"""The two sides of a comparison or a migration, and how to read their keys."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from contextlib import AsyncExitStack
+from typing import Any, NamedTuple, cast
+
+from clusterboot.base.slots import slot_of_bytes
+from clusterboot.core.keys.differences import MISSING, Words
+from clusterboot.core.nodes.views import View, Views
+from clusterboot.data.router import Replies, Router
+from clusterboot.data.shards import slot_owners
+from clusterboot.data.sources.cluster_source import ClusterSource
+from clusterboot.data.sources.live_session import LiveSession
+from clusterboot.data.sources.live_source import ServerSource, live_source
+from clusterboot.errors import raise_problems
+from clusterboot.wire.permissions import missing_permissions
+from clusterboot.wire.raw import any_rejected, encode_command, encode_per_key
+from clusterboot.wire.replies import Command, Rejected, raise_errors
+
+# The first versions with HPTTL.
+_FIELD_TTLS_SINCE = {"redis": (7, 4), "valkey": (9, 0)}
+# These errors mean that a client has deleted or replaced a key or a consumer group during the comparison.
+_KEY_HAS_CHANGED = "^(WRONGTYPE|NOGROUP|ERR no such key)"
+# Only these commands are tested for permissions. They represent all reads, because the ACL rule that allows
+# them is +@read.
+_READ_PROBES = (("MEMORY", "USAGE"), ("LRANGE",))
+
+
+class Side(NamedTuple):
+    """A server or cluster, with the `views` of its nodes. `keys` is the object that scans its keys."""
+
+    session: LiveSession
+    keys: ServerSource | ClusterSource
+    views: Views
+
+    @property
+    def owners(self) -> list[View]:
+        """The nodes that serve slots."""
+        return slot_owners(self.views)
+
+    async def refuse_unreadable(self, *more: Command) -> None:
+        """Raise NodeFailed unless the user has permission to read values and to run the `more` commands."""
+        commands = (*_READ_PROBES, *more)
+        needed = [(view.name, command) for view in self.owners for command in commands]
+        with self.session.rewording_errors():
+            raise_problems(await missing_permissions(self.session.fleet, needed))
+
+
+async def look_at_side(session: LiveSession) -> Side:
+    """Look at a server or cluster, and return it as a `Side`. Raises unless all its slots are served."""
+    keys = await live_source(session)
+    views = await keys.look()
+    return Side(session=session, keys=keys, views=views)
+
+
+class PerKey(NamedTuple):
+    """One command for each of many keys. It is encoded once, because both sides get the same bytes."""
+
+    command: str
+    slots: Sequence[int]
+    encoded: Sequence[bytes]
+
+
+def per_key(command: str, keys: Sequence[bytes], slots: Sequence[int]) -> PerKey:
+    """Return the request that runs a command such as DUMP on each key."""
+    return PerKey(command, slots, encode_per_key([command], keys))
+
+
+class Reader:
+    """Reads keys in one database of a side."""
+
+    def __init__(self, side: Side, database: int, stack: AsyncExitStack) -> None:
+        self._session = side.session
+        self._router = Router(side.session, side.views, database, stack)
+        has_keys = any(view.databases.get(database) for view in side.owners)
+        # An empty database is not queried, because a cluster may not even have that database. Database 0 is
+        # the exception, because it always exists.
+        self._is_empty = database > 0 and not has_keys
+        self.supports_field_ttls = any(
+            view.version[:2] >= _FIELD_TTLS_SINCE[view.kind] for view in side.owners
+        )
+
+    async def ask(self, request: PerKey) -> list[Any]:
+        """Return each key's reply, which must not be a list."""
+        if self._is_empty:
+            reply = MISSING if request.command == "PTTL" else None
+            return [reply] * len(request.slots)
+        with self._session.rewording_errors():
+            replies = await self._router.ask(request.command, request.slots, request.encoded, Replies.BIG)
+            if any_rejected(replies):
+                names = [request.command] * len(replies)
+                _raise_errors(self._router, names, request.slots, replies)
+        return replies
+
+    async def ask_nested(
+        self, names: Sequence[bytes], slots: Sequence[int], encoded: Sequence[bytes]
+    ) -> list[Any]:
+        """Return the replies to any encoded commands. `names` has each command's name, for error messages."""
+        with self._session.rewording_errors():
+            replies = await self._router.ask("read", slots, encoded, Replies.NESTED)
+            if any_rejected(replies):
+                _raise_errors(self._router, [name.decode() for name in names], slots, replies)
+        return replies
+
+    async def run(self, keys: Sequence[bytes], commands: Sequence[Words]) -> list[Any]:
+        """Send one command per key, and return the replies. An empty command is skipped, and gets None."""
+        sent = [words for words in commands if words]
+        slots = [slot_of_bytes(key) for key, words in zip(keys, commands, strict=True) if words]
+        encoded = []
+        for words in sent:
+            as_bytes = [word if isinstance(word, bytes) else b"%d" % word for word in words]
+            encoded.append(encode_command(*as_bytes))
+        names = [cast("bytes", words[0]) for words in sent]
+        replies = await self.ask_nested(names, slots, encoded)
+        remaining_replies = iter(replies)  # only the commands that were sent have a reply
+        return [next(remaining_replies) if words else None for words in commands]
+
+
+def _raise_errors(router: Router, names: Sequence[str], slots: Sequence[int], replies: Sequence[Any]) -> None:
+    """Raise NodeFailed for an error reply, unless it only means that a key has changed."""
+    for name, slot, reply in zip(names, slots, replies, strict=True):
+        if isinstance(reply, Rejected):
+            error = Rejected(reply, user=reply.user, command=name)
+            raise_errors(router.owners[slot], error, ignore=_KEY_HAS_CHANGED)
+
+
+class Readers(NamedTuple):
+    """A reader for each side."""
+
+    source: Reader
+    target: Reader
+
+    async def ask_both(self, request: PerKey) -> tuple[list[Any], list[Any]]:
+        """Return the source's replies, and the target's."""
+        return await asyncio.gather(self.source.ask(request), self.target.ask(request))
