@@ -23,6 +23,7 @@ from benchmarks import (
     chart,
     copying,
     cost,
+    following,
     forming,
     importing,
     joining,
@@ -30,6 +31,7 @@ from benchmarks import (
     millions,
     moving,
     phases,
+    production,
     restoring,
     run,
     startup,
@@ -198,6 +200,16 @@ PARTS = {
         "Migrating a live server into 3 shards",
         migrating,
         lambda given: migrating.measure(_kinds(given, (*SERVERS, "redis810"))),
+    ),
+    "production": Part(
+        "Migrating at the size of production",
+        production,
+        lambda given: production.measure(_kinds(given, production.KINDS), given.runs),
+    ),
+    "following": Part(
+        "Following writes, by the size of the keys",
+        following,
+        lambda given: following.measure(_kinds(given, production.KINDS), given.runs),
     ),
     "run": Part(
         "Time until the command of `clusterboot run` starts, 6 nodes",

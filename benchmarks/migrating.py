@@ -3,8 +3,9 @@
     python -m benchmarks migrating
 
 A standalone server with keys of all types is migrated into three shards, while a client overwrites random
-keys at a fixed rate. A rate counts if the run cuts over with the default pause, and `compare` then finds both
-sides equal. For the pause, an application with an exact model writes to a list of a million entries.
+keys at a fixed rate. A rate counts if the run cuts over within a minute with the default pause, and `compare`
+then finds both sides equal. For the pause, an application with an exact model writes to a list of a million
+entries.
 """
 
 from __future__ import annotations
@@ -31,6 +32,8 @@ from tests.harness.servers import Servers
 PAIRS = (("redis62", "redis810"), ("redis70", "valkey91"), ("redis810", "redis810"), ("valkey91", "valkey91"))
 KEYS, RATES, NEEDED_RATE = 100_000, (10_000, 20_000, 30_000, 50_000, 80_000), 20_000
 _BATCH = 100
+# At a rate that is too high, `migrate` would keep trying for minutes.
+_MAX_SECONDS = 60
 
 
 @dataclass(frozen=True)
@@ -82,7 +85,7 @@ def _highest_rate(source: str, file: Path) -> tuple[int, int]:
         stop, reached = threading.Event(), []
         writer = threading.Thread(target=_write, args=(source, rate, stop, reached))
         writer.start()
-        result = _run("migrate", source, file, "--existing", "discard", "--yes")
+        result = _run("migrate", source, file, "--existing", "discard", "--yes", "--timeout", _MAX_SECONDS)
         stop.set()
         writer.join()
         if not result["ok"] or reached[0] < 0.95 * rate:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Iterable, Mapping
+from itertools import pairwise
 from shlex import quote
 
 UP = "clusterboot up TOPOLOGY"
@@ -23,6 +25,16 @@ def call_line(names: Iterable[str], command: str, *, ask_pass: bool = False) -> 
     if ask_pass:
         options += " --ask-pass"
     return f"clusterboot call TOPOLOGY{options} -- {command}"
+
+
+def parse_call_line(line: str) -> tuple[list[str], str]:
+    """Return the names and the command that `call_line` was given. Any other line has no names."""
+    if not line.startswith("clusterboot call TOPOLOGY "):
+        return [], line
+    words = shlex.split(line)
+    end_of_options = words.index("--")
+    names = [name for option, name in pairwise(words[:end_of_options]) if option == "--node"]
+    return names, shlex.join(words[end_of_options + 1 :])
 
 
 def restore_line(source: str) -> str:

@@ -20,6 +20,7 @@ _HOST_AND_PORT = re.compile(
     r":[0-9-]+"  # :7001 or :7001-7006
 )
 _SWAPPED = "the arguments are swapped"
+_TARGET_IS_ADDRESS = "the target, which comes last, must be a topology file, not an address."
 
 
 def is_topology(path: Path) -> bool:
@@ -85,9 +86,16 @@ def check_restore_order(sources: Sequence[Path], file: Path, flags: str) -> None
     raise usage_error(message, "name the sources first, and then the file of the cluster to write to")
 
 
+def check_standalone_target(target: Path) -> None:
+    """Raise UsageError if the target of --to-standalone is an address."""
+    if is_node_address(target):
+        line = f"clusterboot init target.yaml {_quoted(target)}"
+        raise _error(_TARGET_IS_ADDRESS, "write the file, and name it last:", line)
+
+
 def _restore_to_address_error(address: Path, swap_target: Path | None, swapped_line: str) -> UsageError:
     """Return the error for an address as the target. `swapped_line` writes to `swap_target`, if any."""
-    message = "the target, which comes last, must be a topology file, not an address."
+    message = _TARGET_IS_ADDRESS
     hint = (
         f"to write to {_quoted(address)}, run '{_init_line(address, 'target.yaml')}', and name that file last"
     )

@@ -15,9 +15,10 @@ from clusterboot.cli.connect import ConnectOptions, limit_only_stalls
 from clusterboot.cli.node_arguments import Login
 from clusterboot.cli.shell import Shell
 from clusterboot.cli.sources import SourceAccess, live_access
+from clusterboot.data.restore.target import StandaloneSession
 from clusterboot.data.session import Session
 from clusterboot.data.sources.live_session import WatchedSession
-from clusterboot.errors import ClusterbootError, Exit, Problem, warning
+from clusterboot.errors import ClusterbootError, Exit, Problem, usage_error, warning
 from clusterboot.local.spawned import cluster_key, read_cluster
 from clusterboot.runner.access import open_fleet
 from clusterboot.topology import Topology
@@ -57,8 +58,21 @@ def load_sides(paths: Sequence[Path], options: ConnectOptions, login: Login) -> 
     return sides
 
 
+def session_class_for(target: Topology, *, to_standalone: bool) -> type[Session]:
+    """Return the kind of session that writes to this target. Raises UsageError."""
+    if not to_standalone:
+        return Session
+    if len(target.all_nodes) > 1:
+        message = f"--to-standalone needs a target with one node, but its file lists {len(target.all_nodes)}."
+        hint = "check the order of the arguments. List only the primary, because its replicas are found"
+        raise usage_error(message, hint)
+    return StandaloneSession
+
+
 @asynccontextmanager
-async def open_sides(shell: Shell, sides: Sequence[SourceAccess]) -> AsyncIterator[OpenSides]:
+async def open_sides(
+    shell: Shell, sides: Sequence[SourceAccess], session_class: type[Session] = Session
+) -> AsyncIterator[OpenSides]:
     """Open the screen, and connect to the sides from `load_sides`."""
     raise_file_limit()
     with render.live.reporter(shell.console(stderr=True), quiet=shell.quiet, groups=True) as report:
@@ -68,7 +82,7 @@ async def open_sides(shell: Shell, sides: Sequence[SourceAccess]) -> AsyncIterat
                 opening = open_fleet(side.access, seconds=None, on_exchange=shell.on_exchange)
                 fleets.append(await stack.enter_async_context(opening))
             last_access = sides[-1].access
-            run_session = Session(last_access.topology, fleets[-1], report, last_access.deadline)
+            run_session = session_class(last_access.topology, fleets[-1], report, last_access.deadline)
             sessions = []
             has_only_source = len(sides) == 1
             roles = ["source"] if has_only_source else ["source", "target"]

@@ -66,3 +66,7 @@ AskPass = Annotated[
 AskTargetPass = Annotated[
     bool, flag("--ask-pass", "Prompt for the target's password, if its topology has none.")
 ]
+ToStandalone = Annotated[
+    bool,
+    flag("--to-standalone", "Write to a standalone server, which is the only node in the target's file."),
+]

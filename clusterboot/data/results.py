@@ -82,6 +82,20 @@ class CompareResult(NamedTuple):
         return Exit.MISSING if self.counts else Exit.DONE
 
 
+class WriteRate(NamedTuple):
+    """How many `writes` a source gets per second, and their `size` in bytes."""
+
+    writes: int
+    size: int
+
+
+class Discarded(NamedTuple):
+    """What `--existing discard` does with the target's keys. A key is `deleted` if the source lacks it."""
+
+    deleted: int = 0
+    overwritten: int = 0
+
+
 class MigrateResult(NamedTuple):
     """What a migration did: its `copy`, the writes that it `followed`, and the keys that it `compared`.
 
@@ -90,6 +104,9 @@ class MigrateResult(NamedTuple):
     connection that the source still had at the end. `unfenced` names the nodes whose fence --undo has
     lifted. `saving` means that the clients may have switched, but the target does not have all keys on disk
     yet.
+
+    The comparison skipped the `changing` keys, and had no answer for the `uncomparable` ones. The cutover
+    checked the `replayed` keys by length. Only a dry run measures the `write_rate`.
     """
 
     copy: RestoreResult = RestoreResult()
@@ -101,3 +118,8 @@ class MigrateResult(NamedTuple):
     unfenced: tuple[str, ...] = ()
     keys: int = 0  # on the target, at the cutover
     saving: bool = False
+    discarded: Discarded = Discarded()
+    changing: int = 0
+    uncomparable: int = 0
+    replayed: int = 0
+    write_rate: WriteRate | None = None

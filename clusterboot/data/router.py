@@ -21,6 +21,7 @@ from clusterboot.wire.raw import (
     RawConnection,
     RawReply,
     any_rejected,
+    command_per_word,
     encode_command,
     encode_per_key,
     pipeline,
@@ -33,16 +34,23 @@ _RETRYABLE_ERRORS = ("MOVED ", "ASK ", "TRYAGAIN ", "CLUSTERDOWN ")
 _MAX_REPLY_BYTES = 2**16
 
 
-class Replies(Enum):
-    """The replies that commands may get."""
+class Form(Enum):
+    """What the commands of a request, and their replies, look like."""
 
-    SHORT = auto()  # a status or a number
-    BIG = auto()  # also a string of any size
-    NESTED = auto()  # also a list, which takes much longer to parse
+    # Encoded commands whose replies are short, such as a status or a number.
+    PLAIN = auto()
+    # Encoded commands whose replies may be lists, which take much longer to parse.
+    NESTED = auto()
+    # Only keys, from `encode_words`. The request's label is the command for each. Replies may be big strings.
+    KEYS = auto()
 
 
 def _is_retryable(reply: RawReply) -> bool:
     return isinstance(reply, Rejected) and reply.startswith(_RETRYABLE_ERRORS)
+
+
+def _are_all_ok(replies: list[RawReply]) -> bool:
+    return replies[0] == b"OK" and replies.count(b"OK") == len(replies)
 
 
 class Router:
@@ -77,13 +85,13 @@ class Router:
         label: str,
         slots: Sequence[int],
         commands: Sequence[bytes | Pieces],
-        expected: Replies = Replies.SHORT,
+        form: Form = Form.PLAIN,
     ) -> list[RawReply]:
         """Send each command to its slot's owner, and return the replies in order.
 
         `label` is the name that all of `commands` share, such as RESTORE.
         """
-        replies = await self.ask_once(label, slots, commands, expected)
+        replies = await self.ask_once(label, slots, commands, form)
         while any_rejected(replies):
             retry_indexes = [index for index, reply in enumerate(replies) if _is_retryable(reply)]
             if not retry_indexes:
@@ -92,7 +100,7 @@ class Router:
             retry_commands = [commands[index] for index in retry_indexes]
             first_error = replies[retry_indexes[0]]
             await self._wait_for(Slots.from_numbers(retry_slots), first_error)
-            retried = await self.ask_once(label, retry_slots, retry_commands, expected)
+            retried = await self.ask_once(label, retry_slots, retry_commands, form)
             for index, reply in zip(retry_indexes, retried, strict=True):
                 replies[index] = reply
         if self._session.waiting:  # clear the note that `_wait_for` has shown
@@ -113,20 +121,21 @@ class Router:
         """Delete keys. Raises NodeFailed."""
         slots = slots_of(keys)
         replies = await self.ask("UNLINK", slots, encode_per_key(["UNLINK"], keys))
-        for slot, reply in zip(slots, replies, strict=True):
-            raise_errors(self.owners[slot], reply)
+        if any_rejected(replies):
+            for slot, reply in zip(slots, replies, strict=True):
+                raise_errors(self.owners[slot], reply)
 
     async def ask_once(
         self,
         label: str,
         slots: Sequence[int],
         commands: Sequence[bytes | Pieces],
-        expected: Replies = Replies.SHORT,
+        form: Form = Form.PLAIN,
     ) -> list[RawReply]:
         """Like `ask`, but never retry, because a retry could reorder the commands for one key."""
         if self._only_owner and commands:
             self.asked_nodes.add(self._only_owner)
-            return await self._send(self._only_owner, label, commands, expected)
+            return await self._send(self._only_owner, label, commands, form)
         owners = self.owners
         nodes = [owners[slot] for slot in slots]
         commands_by_node: defaultdict[str, list[bytes | Pieces]] = defaultdict(list)
@@ -135,21 +144,20 @@ class Router:
         self.asked_nodes |= commands_by_node.keys()
 
         async def send_to(node: str) -> list[RawReply]:
-            return await self._send(node, label, commands_by_node[node], expected)
+            return await self._send(node, label, commands_by_node[node], form)
 
         replies_by_node, problems = await ask_all(commands_by_node, send_to)
         if problems:
             raise NodeFailed(*problems.values())
         # In a restore, all replies are usually OK. They then need not be put back in order.
-        are_all_ok = all(replies.count(b"OK") == len(replies) for replies in replies_by_node.values())
-        if are_all_ok:
+        if all(map(_are_all_ok, replies_by_node.values())):
             return [b"OK"] * len(nodes)
         # Each node's replies are in the order of its commands, so take the next one for each command.
         unread = {node: iter(replies) for node, replies in replies_by_node.items()}
-        return [next(unread[node]) for node in nodes]
+        return list(map(next, map(unread.__getitem__, nodes)))  # no Python code per reply
 
     async def _send(
-        self, node: str, label: str, commands: Sequence[bytes | Pieces], expected: Replies
+        self, node: str, label: str, commands: Sequence[bytes | Pieces], form: Form
     ) -> list[RawReply]:
         connection = self._connections.get(node)
         # Reconnect if necessary, because a server closes idle connections after its `timeout`.
@@ -157,12 +165,12 @@ class Router:
             connection = await self._stack.enter_async_context(self._session.fleet.raw(node))
             self._connections[node] = connection
             await connection.select(self.database)
-        request = pipeline(commands)
         count = len(commands)
-        if expected is Replies.NESTED:
+        if form is Form.KEYS:
+            return await connection.ask(label, command_per_word(label, cast("list[bytes]", commands)), count)
+        request = pipeline(commands)
+        if form is Form.NESTED:
             return cast("list[RawReply]", await connection.ask_nested(label, request, count))
-        if expected is Replies.BIG:
-            return await connection.ask(label, request, count)
         return await connection.ask(label, request, count, max_bytes=count * _MAX_REPLY_BYTES)
 
     async def _wait_for(self, slots: Slots, reply: RawReply) -> None:

@@ -11,6 +11,7 @@ from clusterboot.base.wording import duration
 from clusterboot.core.nodes.views import Views
 from clusterboot.core.observe.investigate import find_away
 from clusterboot.core.safety.absent_nodes import with_status_first_hint
+from clusterboot.data.scan_gate import ScanGate
 from clusterboot.data.selection import ALL_KEYS, Selection
 from clusterboot.errors import Exit, NodeFailed, OutOfTime, Problem, not_ready
 from clusterboot.events import Phase, PhaseName, Reporter, Warnings
@@ -46,6 +47,7 @@ class Session:
         self.activity = "checking the nodes"
         self.waiting = ""  # empty while the run waits for nothing in particular
         self.sources: list[Session] = []
+        self.scan_gate = ScanGate()
 
     def begin_phase(self, phase: PhaseName, detail: str, activity: str) -> None:
         """Begin a phase, which counts as progress."""
@@ -62,6 +64,10 @@ class Session:
         if problem.source:  # a source's session has already reworded it
             return problem
         return with_status_first_hint(problem, self.views, writes_keys=True)
+
+    def adapted(self, problem: Problem) -> Problem:
+        """Return the problem with advice that fits this kind of target. The usual advice is for a cluster."""
+        return problem
 
     async def away_problems(self) -> list[Problem]:
         """Return the problems of the nodes that do not answer."""

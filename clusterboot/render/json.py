@@ -75,7 +75,18 @@ _EMPTY_RESULT: Mapping[str, Document] = {
     "backup": {"folder": None, "shards": [], "keys": 0, "bytes": 0, "seconds": 0.0},
     "restore": _EMPTY_RESTORE,
     "compare": {"source": None, "target": None, "keys": 0, "different": 0, "differences": [], "seconds": 0.0},
-    "migrate": {**_EMPTY_RESTORE, "followed": 0, "compared": 0, "pause_seconds": None, "fenced": False},
+    "migrate": {
+        **_EMPTY_RESTORE,
+        "followed": 0,
+        "compared": 0,
+        "not_compared": 0,
+        "checked_by_length": 0,
+        "deleted": 0,
+        "writes_per_second": None,
+        "write_bytes_per_second": None,
+        "pause_seconds": None,
+        "fenced": False,
+    },
     "down": {"stopped": [], "gone": [], "reset": [], "left": [], "kept": False},
     "fault": {"verb": None, "node": None, "address": None, "seconds": 0.0},
     "ls": {"clusters": []},
@@ -290,6 +301,12 @@ def migrate(
         document["changed"] = True
     document["followed"] = result.followed
     document["compared"] = result.compared
+    document["not_compared"] = result.changing + result.uncomparable
+    document["checked_by_length"] = result.replayed
+    document["deleted"] = result.discarded.deleted
+    rate = result.write_rate
+    document["writes_per_second"] = rate.writes if rate else None
+    document["write_bytes_per_second"] = rate.size if rate else None
     document["pause_seconds"] = None if pause_seconds is None else round(pause_seconds, 3)
     document["fenced"] = result.fenced
     return document

@@ -122,14 +122,19 @@ def migrate(page: Page, result: MigrateResult, source: str, target: str, *, swit
     direction = sanitize(f"{source} into {target}", MAX_MESSAGE)
     if result.pause_seconds is None:  # a dry run has no cutover
         page.line(("Would migrate", HEADING), f" {direction}: {summary}; nothing was changed")
+        _add_discarded(page, result)
         _add_memory(page, copy)
-        page.line(
-            "  the source can be followed and fenced; only a real run shows whether it keeps up", hang=4
-        )
+        if rate := result.write_rate:
+            writes = f"{large_count(rate.writes, 'write')} a second"
+            if rate.writes:
+                writes += f" ({format_size(rate.size)}/s)"
+            page.line(f"  the source can be followed and fenced; right now, it gets {writes}", hang=4)
         return
     page.line(("● Migrated", _SUCCESS), f" {direction} in {format_seconds(copy.seconds)}: {summary}")
     done = f"{large_count(result.followed, 'write')} followed, {large_count(result.compared, 'key')} compared"
     page.line(f"  {done}; the cutover took {milliseconds(result.pause_seconds)}", hang=4)
+    _add_uncompared(page, result)
+    _add_discarded(page, result)
     if result.clients:
         connections = count_of(len(result.clients), "connection")
         hosts = join_names(_distinct_hosts(result.clients), _MAX_NAMES)
@@ -140,6 +145,28 @@ def migrate(page: Page, result: MigrateResult, source: str, target: str, *, swit
         )
     advice = "stop the source once no client uses it: it refuses writes, but a restart can lift the fence"
     page.line(("  → ", DIM), advice, hang=4)
+
+
+def _add_discarded(page: Page, result: MigrateResult) -> None:
+    deleted, overwritten = result.discarded
+    if not deleted and not overwritten:
+        return
+    extra_keys = f"{large_count(deleted, 'key')} that the source lacks"
+    if result.copy.dry_run:
+        page.line(f"  in the target, it would delete {extra_keys}, and overwrite {overwritten:,}", hang=4)
+    else:
+        page.line(f"  in the target, it deleted {extra_keys}, and overwrote {overwritten:,}", hang=4)
+
+
+def _add_uncompared(page: Page, result: MigrateResult) -> None:
+    counted_outcomes = (
+        (result.changing, "copied again instead of compared"),
+        (result.replayed, "checked only by length"),
+        (result.uncomparable, "of a type that cannot be compared"),
+    )
+    outcomes = [f"{large_count(count, 'key')} {outcome}" for count, outcome in counted_outcomes if count]
+    if outcomes:
+        page.line(f"  {'; '.join(outcomes)}", hang=4)
 
 
 def _distinct_hosts(addresses: Iterable[str]) -> list[str]:

@@ -78,12 +78,31 @@ def encode_per_key(names: Iterable[str], keys: Sequence[bytes]) -> list[bytes]:
     # A request consists of these parts, with the key between every two of them.
     parts = [b""]
     for name in names:
-        with_empty_key = encode_command(*name.encode().split(), b"")
-        parts[-1] += with_empty_key.removesuffix(b"$0\r\n\r\n")  # the command up to its key
+        parts[-1] += _start_of_command(name)
         parts.append(b"\r\n")  # the next part starts with the line end that follows the key
     # This is `(header + key).join(parts)` for each key, without running Python code per key.
     keys_with_headers = map(add, bulk_headers(keys), keys)
     return list(map(bytes.join, keys_with_headers, repeat(parts)))
+
+
+def encode_words(words: Sequence[bytes]) -> list[bytes]:
+    """Return each word with its length header, for `command_per_word`."""
+    return list(map(add, bulk_headers(words), words))
+
+
+def command_per_word(name: str, encoded_words: Sequence[bytes]) -> bytes:
+    """Return a pipeline that runs a command on each word. There must be at least one.
+
+    If the same keys get several commands, this is much faster than `encode_per_key`.
+    """
+    start = _start_of_command(name)
+    return start + (b"\r\n" + start).join(encoded_words) + b"\r\n"
+
+
+def _start_of_command(name: str) -> bytes:
+    """Encode a command that takes one key, up to that key."""
+    with_empty_key = encode_command(*name.encode().split(), b"")
+    return with_empty_key.removesuffix(b"$0\r\n\r\n")
 
 
 def pipeline(commands: Sequence[bytes | Pieces]) -> Pieces:

@@ -107,6 +107,12 @@ class Application:
                     place.run(BIG, hashed, scored, *added)[2:], items, strict=True
                 )
 
+    def turn_around(self):
+        """Prepare for the way back: the target becomes the source."""
+        self._addresses = self._addresses[::-1]
+        self._switched.unlink()
+        self.refused = self.on_target = 0
+
     def __enter__(self):
         self._stop = threading.Event()
         self._threads = [

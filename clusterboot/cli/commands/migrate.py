@@ -26,6 +26,8 @@ from clusterboot.errors import (
     NodeFailed,
     OutOfTime,
     Problem,
+    Refused,
+    error_from,
     usage_error,
 )
 from clusterboot.render import words
@@ -33,7 +35,7 @@ from clusterboot.render import words
 if TYPE_CHECKING:
     from clusterboot.cli.node_arguments import Login
     from clusterboot.cli.sources import SourceAccess
-    from clusterboot.data.results import MigrateResult
+    from clusterboot.data.results import Discarded, MigrateResult
     from clusterboot.data.session import Session
     from clusterboot.data.sources.live_session import WatchedSession
     from clusterboot.events import FollowProgress
@@ -69,7 +71,7 @@ def migrate(
         ),
     ] = 0.5,
     yes: Annotated[
-        bool, flag("--yes", "Cut over without a prompt; required if there is no terminal.")
+        bool, flag("--yes", "Discard keys and cut over without a prompt; required if there is no terminal.")
     ] = False,
     undo: Annotated[
         bool, flag("--undo", "Only let the source accept writes again. Nothing is copied back.")
@@ -77,6 +79,7 @@ def migrate(
     dry_run: Annotated[
         bool, flag("--dry-run", "Print what would stop the migration; change nothing.")
     ] = False,
+    to_standalone: parameters.ToStandalone = False,
     timeout: parameters.ProgressTimeout = None,
     username: parameters.Username = None,
     password_env: parameters.PasswordEnv = None,
@@ -89,6 +92,7 @@ def migrate(
     source refuses writes. After '--', give the command that switches your clients to the target. It runs on
     this machine, without a shell, as soon as the target is complete.
     """
+    from clusterboot.cli.argument_order import check_standalone_target
     from clusterboot.cli.copying import load_sides, spawned_warnings
     from clusterboot.cli.node_arguments import Login
     from clusterboot.cli.sources import check_live_arguments
@@ -98,6 +102,8 @@ def migrate(
     discard = existing is not None  # 'discard' is the only value of --existing
     used_target = None if undo else target  # --undo ignores a target
     paths = [source] if used_target is None else [source, used_target]
+    if to_standalone and used_target:
+        check_standalone_target(used_target)
     check_live_arguments(paths, login, target_is_file=used_target is not None)
     if undo:
         has_migration_options = dry_run or discard or bool(user_command)
@@ -111,7 +117,15 @@ def migrate(
     options = ConnectOptions(timeout, ask_pass=ask_pass and not undo)
     sides = load_sides(paths, options, login)
     run = _Run(
-        shell, sides, login, user_command, yes=yes, undo=undo, dry_run=dry_run, ask_pass=options.ask_pass
+        shell,
+        sides,
+        login,
+        user_command,
+        yes=yes,
+        undo=undo,
+        dry_run=dry_run,
+        ask_pass=options.ask_pass,
+        to_standalone=to_standalone and not undo,
     )
 
     async def operate(
@@ -127,6 +141,8 @@ def migrate(
             max_pause=max_pause,
             dry_run=dry_run,
             before_write=run.before_write,
+            attended=not yes,
+            confirm_discard=run.confirm_discard,
             confirm=run.confirm,
             switch=run.switch,
         )
@@ -178,6 +194,7 @@ class _Run:
         undo: bool,
         dry_run: bool,
         ask_pass: bool,
+        to_standalone: bool,
     ) -> None:
         from clusterboot.data.results import MigrateResult, RestoreResult
 
@@ -188,6 +205,7 @@ class _Run:
         self._yes = yes
         self._undo = undo
         self._ask_pass = ask_pass
+        self._to_standalone = to_standalone
         self._quoted_source = shlex.quote(sides[0].name)
         self._undo_line = f"clusterboot migrate {self._quoted_source}{login.flags()} --undo"
         self._undo_line_shown = False
@@ -202,10 +220,11 @@ class _Run:
         The result is stored rather than returned, because a signal may still arrive after `operate` has
         finished.
         """
-        from clusterboot.cli.copying import open_sides
+        from clusterboot.cli.copying import open_sides, session_class_for
         from clusterboot.data.results import MigrateResult
 
-        async with open_sides(self._shell, self._sides) as (report, session, side_sessions):
+        session_class = session_class_for(self._sides[-1].access.topology, to_standalone=self._to_standalone)
+        async with open_sides(self._shell, self._sides, session_class) as (report, session, side_sessions):
             self._report = report
             source_side = side_sessions[0]
             target_side = None if self._undo else side_sessions[1]
@@ -219,8 +238,22 @@ class _Run:
     def before_write(self) -> None:
         self._shell.changed = True
 
-    async def confirm(self, progress: Callable[[], FollowProgress]) -> None:
-        """Return once the cutover may begin. This is called again if a new warning follows the answer."""
+    async def confirm_discard(self, discarded: Discarded) -> None:
+        """Return if the user agrees to delete the target's keys. Raises Refused."""
+        target = words.escape(self._sides[-1].name)
+        question = f"Delete {words.large_count(discarded.deleted, 'key')} that only {target} has"
+        if discarded.overwritten:
+            question += f", and overwrite its other {discarded.overwritten:,}"
+        with self._report.paused():
+            answer = await _ask(f"{question}? [y/N] ")
+        if answer not in ("y", "yes"):
+            raise Refused.of("not-confirmed", "nothing was changed.")
+
+    async def confirm(self, progress: Callable[[], FollowProgress], obstacles: Sequence[Problem]) -> None:
+        """Return once the cutover may begin.
+
+        This is called again if a new warning follows the answer, or if `obstacles` prevent the cutover.
+        """
         with self._report.paused():
             if not self._undo_line_shown:
                 note = "From the cutover on, even if this run is killed, the source refuses writes. "
@@ -229,6 +262,7 @@ class _Run:
                 self._undo_line_shown = True
             if self._yes:
                 return
+            self._show_obstacles(obstacles)
             while True:
                 lag = words.following(progress()).capitalize()
                 answer = await _ask(f"{lag}. Cut over now? [y/n, Enter to refresh] ")
@@ -236,8 +270,20 @@ class _Run:
                     return
                 input_has_ended = answer is None
                 if input_has_ended or answer in ("n", "no"):
+                    if obstacles:  # they are why the user gives up, and their hints say what else to try
+                        raise error_from(obstacles)
                     # Do not raise Refused, whose exit status promises that nothing was changed.
                     raise OutOfTime.of("not-confirmed", "the cutover was not confirmed.")
+
+    def _show_obstacles(self, obstacles: Sequence[Problem]) -> None:
+        """Print why the question is asked again. Like the question, this ignores --quiet."""
+        from clusterboot.data.migrate.postponing import postponed_warning
+
+        outlook = "clusterboot keeps following, so answer y to try again"
+        warnings = [postponed_warning(obstacle, outlook) for obstacle in obstacles]
+        if warnings:
+            with guard_stderr():
+                render.problems.print_warnings(self._shell.console(stderr=True), warnings)
 
     async def switch(self) -> None:
         """Run the user's command that switches the clients, if one was given."""
@@ -340,12 +386,17 @@ class _Run:
         if self._ask_pass:
             target_words += " --ask-pass"
         plain_restore = f"clusterboot restore {self._quoted_source} {target_words}{self._login.flags()}"
+        if self._to_standalone:  # the user has given it for this same target
+            plain_restore += " --to-standalone"
         restore = " ".join((plain_restore, *options))
         if not self._shell.changed:
             return (restore,)
         # Flush the target before the restore. The incomplete copy may have keys that the source has since
         # deleted.
-        flush = f"clusterboot call {target_words} --primaries -- FLUSHALL  # deletes the incomplete copy"
+        flush_command = "FLUSHDB" if self._to_standalone else "FLUSHALL"  # spare a server's other databases
+        flush = (
+            f"clusterboot call {target_words} --primaries -- {flush_command}  # deletes the incomplete copy"
+        )
         return (flush, restore)
 
 

@@ -40,12 +40,16 @@ class _Arguments(NamedTuple):
     existing: OnExisting | None
     server: str | None
     dry_run: bool
+    to_standalone: bool
     login: Login
     selection: Selection
     options: ConnectOptions
 
     def flags(self) -> str:
-        """Return the options that a corrected command must repeat, each preceded by a space."""
+        """Return the options that a corrected command must repeat, each preceded by a space.
+
+        --to-standalone is left out, because the corrected command may have another target.
+        """
         flags = ""
         # Repeat the login options only if the variable of --password-env exists. Otherwise the user may have
         # given the password itself instead of a variable name.
@@ -101,13 +105,14 @@ def restore(
     dry_run: Annotated[
         bool, flag("--dry-run", "Print what would be restored and whether it fits; change nothing.")
     ] = False,
+    to_standalone: parameters.ToStandalone = False,
     timeout: parameters.ProgressTimeout = None,
     username: parameters.Username = None,
     password_env: parameters.PasswordEnv = None,
     ask_pass: parameters.AskTargetPass = False,
 ) -> Exit:
     """Copy keys from a backup or a live server into a cluster."""
-    from clusterboot.cli.argument_order import check_restore_order
+    from clusterboot.cli.argument_order import check_restore_order, check_standalone_target
     from clusterboot.cli.node_arguments import Login
     from clusterboot.cli.sources import check_arguments, parse_selection
     from clusterboot.data.results import RestoreResult
@@ -122,10 +127,13 @@ def restore(
         existing=existing,
         server=server,
         dry_run=dry_run,
+        to_standalone=to_standalone,
         login=login,
         selection=selection,
         options=options,
     )
+    if to_standalone:
+        check_standalone_target(file)
     check_restore_order(sources, file, arguments.flags())
     check_arguments(sources, file, login)
     shown_sources = join_few([display_name(source) for source in sources])
@@ -161,10 +169,9 @@ def restore(
 
 
 def _run(shell: Shell, arguments: _Arguments, resume: str) -> RestoreResult:
-    from clusterboot.cli.copying import raise_file_limit, spawned_warnings
+    from clusterboot.cli.copying import raise_file_limit, session_class_for, spawned_warnings
     from clusterboot.cli.sources import is_live, live_sources
     from clusterboot.data.restore import restore as operation
-    from clusterboot.data.session import Session
     from clusterboot.data.sources.live_session import LiveSession
     from clusterboot.data.sources.rdb_files import rdb_files
     from clusterboot.local.binary import find_server, installed_servers
@@ -178,6 +185,7 @@ def _run(shell: Shell, arguments: _Arguments, resume: str) -> RestoreResult:
     if options.timeout is None:
         limit_only_stalls(access.deadline)
     topology = access.topology
+    session_class = session_class_for(topology, to_standalone=arguments.to_standalone)
     files = rdb_files([source for source in arguments.sources if not is_live(source)])
 
     def find_when_needed(server: str) -> Iterator[Binary]:
@@ -208,7 +216,9 @@ def _run(shell: Shell, arguments: _Arguments, resume: str) -> RestoreResult:
                 open_fleet(access, seconds=None, on_exchange=shell.on_exchange) as fleet,
                 AsyncExitStack() as stack,
             ):
-                session = Session(topology, fleet, report, access.deadline, selection=arguments.selection)
+                session = session_class(
+                    topology, fleet, report, access.deadline, selection=arguments.selection
+                )
                 session.warn((*access.warnings, *spawned_warnings(file, topology)))
                 session.warn(_origin_warnings(file, topology))
                 live_sessions = []

@@ -27,6 +27,8 @@ from clusterboot.topology import Node, Topology
 
 # For example, "cmdstat_get:calls=21,usec=175".
 _CALLS = re.compile(r"^cmdstat_(?P<command>[^:\n]+):calls=(?P<calls>\d+)", re.MULTILINE)
+SAME_SLOT_LIMIT = "all keys in one command or transaction must be in the same hash slot"
+HASH_TAG_HINT = "give related keys the same hash tag, as in {user1}:name"
 # A cluster node rejects these commands.
 _DATABASE_COMMANDS = ("select", "swapdb", "move")
 # In a cluster, these commands cover only the keys of the node that runs them.
@@ -219,8 +221,8 @@ def _command_warnings(server: Standalone, view: View) -> Iterator[Problem]:
     limits = (
         (
             multi_key_commands | {"multi"},
-            "all keys in one command or transaction must be in the same hash slot",
-            "give related keys the same hash tag, as in {user1}:name",
+            SAME_SLOT_LIMIT,
+            HASH_TAG_HINT,
         ),
         (_DATABASE_COMMANDS, database_limit, "separate keys by name instead of by database"),
         (_NODE_COMMANDS, "each primary handles only its own keys", "send these commands to every primary"),
@@ -229,7 +231,7 @@ def _command_warnings(server: Standalone, view: View) -> Iterator[Problem]:
         used = [name for name in calls if name in commands]
         if used:
             used.sort(key=lambda name: -calls[name])
-            listed = join_few([_with_call_count(name, calls[name]) for name in used])
+            listed = join_few([with_call_count(name, calls[name]) for name in used])
             message = f"clients use {listed}. In a cluster, {limit}."
             yield warning("commands-limited", message, view.name, hint=hint)
     if maybe_from_copying:
@@ -240,7 +242,8 @@ def _command_warnings(server: Standalone, view: View) -> Iterator[Problem]:
         yield warning("commands-limited", message, view.name, hint=hint)
 
 
-def _with_call_count(command: str, calls: int) -> str:
+def with_call_count(command: str, calls: int) -> str:
+    """Return "MGET (1,200 calls)"."""
     noun = "call" if calls == 1 else "calls"
     return f"{command.upper()} ({calls:,} {noun})"
 

@@ -96,6 +96,15 @@ class Persistence(NamedTuple):
         return differs and not self.has_aof and not self.was_flushed
 
     @property
+    def has_abandoned_rdb(self) -> bool:
+        """Whether it has loaded or written a dump.rdb, which it would load again but never updates."""
+        if self.has_aof or self.config.get("save") != "":
+            return False
+        if "rdb_saves" not in self.info:  # Redis 6.2, which also writes that file for a replica
+            return self.info.get("rdb_last_bgsave_time_sec", "-1") != "-1" or self.has_executed("save")
+        return any(to_int(self.info.get(field, "")) for field in ("rdb_saves", "rdb_last_load_keys_loaded"))
+
+    @property
     def commands_after_reset(self) -> tuple[str, ...]:
         """The commands that empty the files of a node once it has been reset."""
         if self.view.key_count:

@@ -186,6 +186,11 @@ class View:
         return self.cluster.get("cluster_state") == "ok"
 
     @property
+    def is_standalone(self) -> bool:
+        """Whether it is known to run without cluster support."""
+        return self.info.get("cluster_enabled") == "0"
+
+    @property
     def cannot_save(self) -> bool:
         """Whether its last save, or its last write to the AOF, has failed."""
         info = self.info

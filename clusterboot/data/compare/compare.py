@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from clusterboot.core.keys.differences import ONLY_IN_SOURCE, ONLY_IN_TARGET
+from clusterboot.core.nodes.views import to_int
 from clusterboot.data.compare.comparison import Comparison
-from clusterboot.data.compare.sides import look_at_side
+from clusterboot.data.compare.sides import Side, look_at_side
 from clusterboot.data.results import CompareResult
 from clusterboot.data.session import Session
 from clusterboot.data.sources.live_session import LiveSession
-from clusterboot.errors import Refused, refusal
+from clusterboot.errors import Refused, refusal, warning
 
 
 async def compare(session: Session, source: LiveSession, target: LiveSession) -> CompareResult:
@@ -28,6 +30,8 @@ async def compare(session: Session, source: LiveSession, target: LiveSession) ->
         session.begin_phase("compare", f"{source.name} with {target.name}", "comparing the keys")
         comparison = Comparison(source=source_side, target=target_side)
         await comparison.run()
+        await _warn_of_evictions(source_side, missing=comparison.counts[ONLY_IN_TARGET])
+        await _warn_of_evictions(target_side, missing=comparison.counts[ONLY_IN_SOURCE])
     return CompareResult(
         keys=comparison.compared,
         counts=comparison.counts,
@@ -35,3 +39,22 @@ async def compare(session: Session, source: LiveSession, target: LiveSession) ->
         seconds=session.deadline.elapsed,
         warnings=tuple(session.warnings),
     )
+
+
+async def _warn_of_evictions(side: Side, missing: int) -> None:
+    """Warn if evictions can explain the keys that a side lacks."""
+    if not missing:
+        return
+    session = side.session
+    evicted_by_node = {}
+    for view in side.owners:
+        with session.rewording_errors():
+            latest = await session.with_info(view)  # on a full cache, even reads cause evictions
+        if count := to_int(latest.info.get("evicted_keys", "")):
+            evicted_by_node[view.name] = count
+    evicted = sum(evicted_by_node.values())
+    if evicted:
+        message = f"evictions can explain {min(evicted, missing):,} of the {missing:,} keys missing in "
+        message += f"{session.name}, which has evicted {evicted:,} since it started."
+        hint = "this is normal for a full cache; otherwise, raise its maxmemory"
+        session.run.warn([warning("keys-evicted", message, next(iter(evicted_by_node)), hint=hint)])

@@ -8,7 +8,7 @@ from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontext
 
 from clusterboot.core.keys.differences import MISSING, PIECE_BYTES
 from clusterboot.data.compare.key_check import find_differences
-from clusterboot.data.compare.sides import Reader, Readers, Side, per_key
+from clusterboot.data.compare.sides import Keys, Reader, Readers, Side
 from clusterboot.data.parts import parts_by_size
 from clusterboot.data.results import Difference
 from clusterboot.data.router import Routers
@@ -116,7 +116,7 @@ class Comparison:
     async def _find_extra_keys(self, batch: Batch) -> Batch:
         """Return those of the target's keys that the source lacks, and count them."""
         async with self._readers(batch.database) as readers:
-            ttls = await readers.source.ask(per_key("PTTL", batch.keys, batch.slots))
+            ttls = await readers.source.ask("PTTL", Keys.of(batch))
         extra = batch.only([ttl == MISSING for ttl in ttls])
         self.extra_keys += len(extra.keys)
         self.shared_keys += len(batch.keys) - len(extra.keys)
@@ -144,11 +144,12 @@ class Comparison:
         async with self._only_stable(stable, differing), self._readers(database) as readers:
             if len(stable) < len(batch.keys):
                 batch = batch.only([key in stable for key in batch.keys])
-            replies = await readers.source.ask(per_key("MEMORY USAGE", batch.keys, batch.slots))
+            keys = Keys.of(batch)
+            replies = await readers.source.ask("MEMORY USAGE", keys)
             sizes = [size or 0 for size in replies]  # a key that is gone has no size
             self._compared_bytes += sum(sizes)
             for part in parts_by_size(sizes, PIECE_BYTES):
-                differing |= await find_differences(readers, batch.keys[part], batch.slots[part], sizes[part])
+                differing |= await find_differences(readers, keys.part(part), sizes[part])
         self.counts.update(differing.values())
         for key, kind in differing.items():
             if len(self.named) >= _MAX_NAMED:

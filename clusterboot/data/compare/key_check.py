@@ -14,7 +14,7 @@ from clusterboot.base.slots import slots_of
 from clusterboot.core.keys import differences
 from clusterboot.core.keys.differences import MISSING, PIECE_BYTES, Check, Key
 from clusterboot.data.compare.listings import Listing, listing_for
-from clusterboot.data.compare.sides import Readers, per_key
+from clusterboot.data.compare.sides import Keys, Readers
 from clusterboot.wire.ask import now
 from clusterboot.wire.raw import encode_command
 from clusterboot.wire.replies import Rejected
@@ -26,26 +26,21 @@ _TOLERANCE_MS = 1000
 _FieldTtls = tuple[bool, bool]
 
 
-async def find_differences(
-    readers: Readers, keys: list[bytes], slots: list[int], sizes: list[int]
-) -> dict[bytes, str]:
+async def find_differences(readers: Readers, keys: Keys, sizes: list[int]) -> dict[bytes, str]:
     """Return the kind of difference for each key that differs. `sizes` has the keys' memory on the source."""
-    ttl_request = per_key("PTTL", keys, slots)
     start = now()
-    source_ttls, target_ttls = await readers.ask_both(ttl_request)
+    source_ttls, target_ttls = await readers.ask_both("PTTL", keys)
     tolerance = _TOLERANCE_MS + int(1000 * (now() - start))
     field_ttl_support = (readers.source.supports_field_ttls, readers.target.supports_field_ttls)
     differing = {}
     unsettled: dict[bytes, _FieldTtls] = {}
-    small_keys = []
-    small_slots = []
-    for key, slot, size, source_ttl, target_ttl in zip(
-        keys, slots, sizes, source_ttls, target_ttls, strict=True
-    ):
+    not_dumped = set()
+    for key, size, source_ttl, target_ttl in zip(keys.names, sizes, source_ttls, target_ttls, strict=True):
         difference = differences.NO_DIFFERENCE
         if source_ttl != target_ttl:
             difference = differences.ttl_difference(source_ttl, target_ttl, tolerance)
         if source_ttl == MISSING or target_ttl == MISSING:
+            not_dumped.add(key)
             if not difference:
                 continue
             holder = readers.target if source_ttl == MISSING else readers.source
@@ -57,15 +52,13 @@ async def find_differences(
             continue
         if difference:
             differing[key] = difference  # if the values differ too, that replaces this entry below
-        if size <= PIECE_BYTES:
-            small_keys.append(key)
-            small_slots.append(slot)
-        else:  # check a big key by value, because its DUMP would block the server
+        if size > PIECE_BYTES:  # check a big key by value, because its DUMP would block the server
+            not_dumped.add(key)
             unsettled[key] = field_ttl_support
-    unsettled |= await _compare_small_values(readers, small_keys, small_slots)
+    unsettled |= await _compare_small_values(readers, keys.without(not_dumped))
     if not unsettled:
         return differing
-    size_by_key = dict(zip(keys, sizes, strict=True))
+    size_by_key = dict(zip(keys.names, sizes, strict=True))
     checks = {}
     for key, field_ttls in unsettled.items():
         facts = Key(name=key, size=size_by_key[key], tolerance=tolerance, field_ttls=field_ttls)
@@ -73,15 +66,13 @@ async def find_differences(
     return differing | await _run_checks(readers, checks)
 
 
-async def _compare_small_values(
-    readers: Readers, keys: list[bytes], slots: list[int]
-) -> dict[bytes, _FieldTtls]:
+async def _compare_small_values(readers: Readers, keys: Keys) -> dict[bytes, _FieldTtls]:
     """Return the keys that neither their dumps nor their elements show to be equal."""
-    source_dumps, target_dumps = await readers.ask_both(per_key("DUMP", keys, slots))
+    source_dumps, target_dumps = await readers.ask_both("DUMP", keys)
     unsettled = {}
     listings = {}
     for index in differences.different_dumps(source_dumps, target_dumps):
-        key = keys[index]
+        key = keys.names[index]
         source_dump = source_dumps[index]
         target_dump = target_dumps[index]
         if listing := listing_for(source_dump, target_dump):

@@ -5,19 +5,21 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 from contextlib import AsyncExitStack
+from itertools import compress
 from typing import Any, NamedTuple, cast
 
 from clusterboot.base.slots import slot_of_bytes
 from clusterboot.core.keys.differences import MISSING, Words
 from clusterboot.core.nodes.views import View, Views
-from clusterboot.data.router import Replies, Router
+from clusterboot.data.router import Form, Router
 from clusterboot.data.shards import slot_owners
+from clusterboot.data.sources.batches import Batch
 from clusterboot.data.sources.cluster_source import ClusterSource
 from clusterboot.data.sources.live_session import LiveSession
 from clusterboot.data.sources.live_source import ServerSource, live_source
 from clusterboot.errors import raise_problems
 from clusterboot.wire.permissions import missing_permissions
-from clusterboot.wire.raw import any_rejected, encode_command, encode_per_key
+from clusterboot.wire.raw import any_rejected, encode_command, encode_words
 from clusterboot.wire.replies import Command, Rejected, raise_errors
 
 # The first versions with HPTTL.
@@ -41,6 +43,11 @@ class Side(NamedTuple):
         """The nodes that serve slots."""
         return slot_owners(self.views)
 
+    @property
+    def is_cluster(self) -> bool:
+        """Whether this is a cluster, and not a standalone server."""
+        return isinstance(self.keys, ClusterSource)
+
     async def refuse_unreadable(self, *more: Command) -> None:
         """Raise NodeFailed unless the user has permission to read values and to run the `more` commands."""
         commands = (*_READ_PROBES, *more)
@@ -56,17 +63,32 @@ async def look_at_side(session: LiveSession) -> Side:
     return Side(session=session, keys=keys, views=views)
 
 
-class PerKey(NamedTuple):
-    """One command for each of many keys. It is encoded once, because both sides get the same bytes."""
+class Keys(NamedTuple):
+    """The `names` of keys, with their `slots`. They are `encoded` once for all commands to both sides."""
 
-    command: str
-    slots: Sequence[int]
-    encoded: Sequence[bytes]
+    names: list[bytes]
+    slots: list[int]
+    encoded: list[bytes]
 
+    @classmethod
+    def of(cls, batch: Batch) -> Keys:
+        """Return the keys of a batch."""
+        return cls(batch.keys, batch.slots, encode_words(batch.keys))
 
-def per_key(command: str, keys: Sequence[bytes], slots: Sequence[int]) -> PerKey:
-    """Return the request that runs a command such as DUMP on each key."""
-    return PerKey(command, slots, encode_per_key([command], keys))
+    def part(self, part: slice) -> Keys:
+        """Return a slice of the keys."""
+        return Keys(self.names[part], self.slots[part], self.encoded[part])
+
+    def without(self, names: set[bytes]) -> Keys:
+        """Return the other keys."""
+        if not names:
+            return self
+        wanted = [name not in names for name in self.names]
+        return Keys(
+            list(compress(self.names, wanted)),
+            list(compress(self.slots, wanted)),
+            list(compress(self.encoded, wanted)),
+        )
 
 
 class Reader:
@@ -83,16 +105,16 @@ class Reader:
             view.version[:2] >= _FIELD_TTLS_SINCE[view.kind] for view in side.owners
         )
 
-    async def ask(self, request: PerKey) -> list[Any]:
-        """Return each key's reply, which must not be a list."""
+    async def ask(self, command: str, keys: Keys) -> list[Any]:
+        """Return each key's reply to a command such as DUMP. The reply must not be a list."""
         if self._is_empty:
-            reply = MISSING if request.command == "PTTL" else None
-            return [reply] * len(request.slots)
+            reply = MISSING if command == "PTTL" else None
+            return [reply] * len(keys.slots)
         with self._session.rewording_errors():
-            replies = await self._router.ask(request.command, request.slots, request.encoded, Replies.BIG)
+            replies = await self._router.ask(command, keys.slots, keys.encoded, Form.KEYS)
             if any_rejected(replies):
-                names = [request.command] * len(replies)
-                _raise_errors(self._router, names, request.slots, replies)
+                names = [command] * len(replies)
+                _raise_errors(self._router, names, keys.slots, replies)
         return replies
 
     async def ask_nested(
@@ -100,7 +122,7 @@ class Reader:
     ) -> list[Any]:
         """Return the replies to any encoded commands. `names` has each command's name, for error messages."""
         with self._session.rewording_errors():
-            replies = await self._router.ask("read", slots, encoded, Replies.NESTED)
+            replies = await self._router.ask("read", slots, encoded, Form.NESTED)
             if any_rejected(replies):
                 _raise_errors(self._router, [name.decode() for name in names], slots, replies)
         return replies
@@ -133,6 +155,6 @@ class Readers(NamedTuple):
     source: Reader
     target: Reader
 
-    async def ask_both(self, request: PerKey) -> tuple[list[Any], list[Any]]:
+    async def ask_both(self, command: str, keys: Keys) -> tuple[list[Any], list[Any]]:
         """Return the source's replies, and the target's."""
-        return await asyncio.gather(self.source.ask(request), self.target.ask(request))
+        return await asyncio.gather(self.source.ask(command, keys), self.target.ask(command, keys))

@@ -7,20 +7,23 @@ that a replayed key.
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
 from clusterboot.base.slots import slot_of_bytes
 from clusterboot.data.migrate import writes
+from clusterboot.data.migrate.replay_budget import ReplayBudget
 from clusterboot.data.migrate.writes import CommandTable, Words
+from clusterboot.data.parts import parts_by_size
 from clusterboot.data.restore.dumps import BIG_KEY_BYTES
 
 # A key is huge if its dump has at least this size. The lower limit for a big key is `BIG_KEY_BYTES`.
 _HUGE_KEY_BYTES = 2**20
-# Once this many keys are replayed, a further key is replayed only if it is huge. The reason is that the
-# cutover has work to do for each replayed key.
-_MAX_REPLAYED = 1000
+# If copying cannot keep up, keys count as big from this size on. See `Backlog.count_as_big`.
+MEDIUM_KEY_BYTES = 2**10
+# The max number of such keys, as a multiple of the keys that may be replayed. It limits the memory use.
+_MEDIUM_KEYS_FACTOR = 10
 # After a huge key has been copied this many times, its next copy waits until the key is quiet or writes are
 # paused. The reason is that each DUMP of a huge key blocks the source.
 _MAX_COPIES = 3
@@ -33,6 +36,8 @@ _BATCH_KEYS = 1000
 # A command to replay, as (the keys that it changes, its words). This is a plain tuple for speed, because one
 # is created for each replayed write.
 Replay = tuple[Words, Words]
+# Keys that must be read at the same replication offset. Most groups have only one key.
+Group = list[bytes]
 
 
 class Obstacle(Exception):
@@ -45,14 +50,11 @@ class Obstacle(Exception):
 
 
 class Work(NamedTuple):
-    """What to do, in this order: send the `replays`, copy the `batches`, and copy the `groups` for replay.
-
-    All keys of a group must be read at the same replication offset.
-    """
+    """What to do, in this order: send the `replays`, copy the `batches`, and copy the groups for replay."""
 
     replays: list[Replay]
     batches: list[list[bytes]]
-    groups: list[list[bytes]]
+    group_batches: list[list[Group]]
 
 
 class Backlog:
@@ -63,11 +65,25 @@ class Backlog:
     `replayed`: for each replayed key, the replication offset at which the key was copied.
     `lengths`: for a replayed key, the command that returns the key's length, such as LLEN.
     `writes`: how many write commands have been added.
-    `cross_slot`: how often the source ran each command that a cluster would have rejected.
+    `cross_slot`: how often the source ran each command that the target would have rejected.
     """
 
-    def __init__(self, commands: CommandTable, sizes: dict[bytes, int]) -> None:
-        """Take the source's command table and the sizes of the big keys. The caller keeps `sizes` current."""
+    def __init__(
+        self,
+        commands: CommandTable,
+        sizes: dict[bytes, int],
+        max_replayed: int,
+        *,
+        target_has_slots: bool = True,
+    ) -> None:
+        """Take the source's command table and the sizes of the big keys. The caller keeps `sizes` current.
+
+        Huge keys are replayed even beyond `max_replayed`.
+        """
+        self._target_has_slots = target_has_slots
+        self._budget = ReplayBudget(max_replayed)
+        self._medium_keys_left = _MEDIUM_KEYS_FACTOR * max_replayed
+        self._now = 0.0  # the time of the last `take`
         self._positions = commands.positions
         self._sizes = sizes
         self.changed: set[bytes] = set()
@@ -82,7 +98,7 @@ class Backlog:
         self._linked: dict[bytes, set[bytes]] = {}  # the lists that LMOVE connects to a big list
         self._rewritten: set[bytes] = set()  # the keys passed to `copy_again` since the last `take`
         self._never_replayed: set[bytes] = set()
-        self._copy_seconds: dict[bytes, list[float]] = {}  # how long each copy of a huge key took
+        self._copy_seconds: dict[bytes, deque[float]] = {}  # how long the last copies of a huge key took
         self._database = 0
         self._transaction: list[tuple[bytes, Words]] | None = None
 
@@ -144,9 +160,11 @@ class Backlog:
         self._count_cross_slot("MULTI or a script", named_keys)
 
     def _count_cross_slot(self, label: str, keys: Iterable[bytes]) -> None:
-        slots = {slot_of_bytes(key) for key in keys}
-        if len(slots) > 1:
+        if self._spans_slots(keys):
             self.cross_slot[label] += 1
+
+    def _spans_slots(self, keys: Iterable[bytes]) -> bool:
+        return self._target_has_slots and len({slot_of_bytes(key) for key in keys}) > 1
 
     def _add_big(self, key: bytes, name: bytes, words: Words, offset: int) -> None:
         copied_at = self.replayed.get(key)
@@ -169,7 +187,7 @@ class Backlog:
         """
         from_list = words[1]
         to_list = words[2]
-        same_slot = slot_of_bytes(from_list) == slot_of_bytes(to_list)
+        same_slot = not self._spans_slots((from_list, to_list))
         # A list needs this command only if it is replayed, and was copied before the command.
         from_list_needs_move = from_list in self.replayed and self.replayed[from_list] < offset
         to_list_needs_move = to_list in self.replayed and self.replayed[to_list] < offset
@@ -201,28 +219,52 @@ class Backlog:
             self._replays.append((keys, words))
             for key in keys:
                 self.lengths[key] = length_command
+                self._budget.note_write(key, self._now, is_stream=length_command == b"XLEN")
         else:
             self._propose(first_key)
 
     def _propose(self, key: bytes) -> None:
-        """Schedule another copy of a key. After that copy, the key is replayed if `_MAX_REPLAYED` allows."""
-        self.replayed.pop(key, None)
+        """Schedule another copy of a key. After that copy, the key is replayed if the budget allows."""
+        self._stop_replay(key)
         self.changed.add(key)
         self._candidates.add(key)
 
     def copy_again(self, keys: Iterable[bytes]) -> None:
         """Add keys that have changed in a way that cannot be replayed."""
         for key in keys:
-            self.replayed.pop(key, None)
+            self._stop_replay(key)
             self.changed.add(key)
             self._rewritten.add(key)
 
-    def cancel_replay(self, keys: Iterable[bytes], *, permanently: bool) -> None:
-        """Stop replaying these keys. The caller makes a plain copy of them instead."""
-        for key in keys:
-            self.replayed.pop(key, None)
-            if permanently:
-                self._never_replayed.add(key)
+    def start_replay(self, group: Group, offset: int) -> None:
+        """Record that a group was copied at this offset. No later command may have been added yet."""
+        has_huge_key = any(self._is_huge(key) for key in group)
+        for key in group:
+            self.replayed[key] = offset
+            # Commands may have been added since `take`, but the copy includes them.
+            self.changed.discard(key)
+            self._candidates.discard(key)
+            if not has_huge_key:
+                self._budget.add(key, self._now)
+
+    def _stop_replay(self, key: bytes) -> None:
+        self.replayed.pop(key, None)
+        self.lengths.pop(key, None)
+        self._budget.remove(key)
+
+    def never_replay(self, keys: Iterable[bytes]) -> None:
+        """Give these keys only plain copies from now on."""
+        self._never_replayed.update(keys)
+
+    def count_as_big(self, key: bytes, size: int) -> None:
+        """Treat a medium key as big, so that it can be replayed from its next write on."""
+        if self._medium_keys_left and key not in self._sizes:
+            self._medium_keys_left -= 1
+            self._sizes[key] = size
+
+    def may_be_replayed(self, keys: set[bytes]) -> set[bytes]:
+        """Return those of the keys that are replayed, or are big enough for it."""
+        return (self.replayed.keys() & keys) | (self._sizes.keys() & keys)
 
     def note_deleted(self, keys: set[bytes]) -> None:
         """Forget the sizes of keys that are gone."""
@@ -232,7 +274,7 @@ class Backlog:
     def note_copy(self, key: bytes, seconds: float) -> None:
         """Record how long it took to copy a key on its own."""
         if self._is_huge(key):
-            self._copy_seconds.setdefault(key, []).append(seconds)
+            self._copy_seconds.setdefault(key, deque(maxlen=_MAX_COPIES)).append(seconds)
 
     def _is_huge(self, key: bytes) -> bool:
         return self._sizes.get(key, 0) >= _HUGE_KEY_BYTES
@@ -245,13 +287,33 @@ class Backlog:
             if not self._is_huge(key):
                 continue
             if key in self._copy_seconds:
-                seconds[key] = self._copy_seconds[key][-1]
+                # Other work can make a copy slower than it would be in the pause, but never faster.
+                seconds[key] = min(self._copy_seconds[key])
             else:
                 seconds[key] = self._sizes[key] * _SECONDS_PER_BYTE
         return seconds
 
-    def take(self, now: float, *, paused: bool = False) -> Work:
-        """Return the work that is due, and forget it. While writes are `paused`, all work is due."""
+    def take_plain_copies(self) -> list[bytes]:
+        """Return the changed keys, and forget them. This starts no replay.
+
+        The keys that are huge or worth replaying stay, because each further write would mean another copy.
+        """
+        huge = {key for key in self._sizes.keys() & self.changed if self._is_huge(key)}
+        staying = huge | (self._candidates & self.changed)
+        taken = list(self.changed - staying)
+        self.changed = staying
+        self._rewritten = set()
+        return taken
+
+    def take_replays(self) -> list[Replay]:
+        """Return the commands to replay, and forget them."""
+        replays = self._replays
+        self._replays = []
+        return replays
+
+    def take(self, now: float, *, everything: bool = False) -> Work:
+        """Return the work that is due, and forget it. With `everything`, no huge key waits."""
+        self._now = now
         changed = self.changed
         self.changed = set()
         for key in self._copy_seconds.keys() & changed:
@@ -261,25 +323,28 @@ class Backlog:
                 if key in self._rewritten or key not in self.waiting:  # only a rewrite restarts the wait
                     self.waiting[key] = now
         for key, since in list(self.waiting.items()):
-            if paused or now - since >= _QUIET_SECONDS:
+            if everything or now - since >= _QUIET_SECONDS:
                 del self.waiting[key]
                 changed.add(key)
+        if not everything:  # writes may be paused, so add no work
+            candidates = (self._candidates & changed) - self._never_replayed
+            changed.update(self._budget.make_room(len(candidates), now))
         groups = self._take_groups(changed)
         # The keys that `_take_groups` has left in `changed` get a plain copy. The replication offset of such
         # a copy is unknown, so these keys can no longer be replayed.
         for key in self.replayed.keys() & changed:
-            del self.replayed[key]
-        replays = self._replays
-        self._replays = []
+            self._stop_replay(key)
         self._rewritten = set()
-        batches = list(self._batches(changed))
-        return Work(replays=replays, batches=batches, groups=groups)
+        group_sizes = [sum(self._sizes.get(key, BIG_KEY_BYTES) for key in group) for group in groups]
+        group_batches = [groups[part] for part in parts_by_size(group_sizes, _HUGE_KEY_BYTES)]
+        return Work(self.take_replays(), list(self._batches(changed)), group_batches)
 
-    def _take_groups(self, changed: set[bytes]) -> list[list[bytes]]:
+    def _take_groups(self, changed: set[bytes]) -> list[Group]:
         """Return the groups of keys to replay from now on, and remove those keys from `changed`."""
         groups = []
-        room = _MAX_REPLAYED - len(self.replayed)
-        for key in self._candidates & changed:
+        room = self._budget.room
+        biggest_first = sorted(self._candidates & changed, key=lambda key: -self._sizes.get(key, 0))
+        for key in biggest_first:
             self._candidates.remove(key)
             if key not in changed:  # the key is already in an earlier group
                 continue
@@ -292,6 +357,7 @@ class Backlog:
             changed -= group
             for member in group:
                 self.waiting.pop(member, None)
+                self._stop_replay(member)  # a command queued from now on could also be in the new copy
             groups.append(list(group))
         return groups
 
@@ -301,14 +367,7 @@ class Backlog:
         small = list(keys - big)
         for start in range(0, len(small), _BATCH_KEYS):
             yield small[start : start + _BATCH_KEYS]
-        batch: list[bytes] = []
-        batch_bytes = 0
-        for key in sorted(big, key=self._sizes.__getitem__):  # the smallest first
-            if batch and batch_bytes + self._sizes[key] > _HUGE_KEY_BYTES:
-                yield batch
-                batch = []
-                batch_bytes = 0
-            batch.append(key)
-            batch_bytes += self._sizes[key]
-        if batch:
-            yield batch
+        smallest_first = sorted(big, key=self._sizes.__getitem__)
+        sizes = [self._sizes[key] for key in smallest_first]
+        for part in parts_by_size(sizes, _HUGE_KEY_BYTES):
+            yield smallest_first[part]

@@ -19,7 +19,7 @@ from clusterboot.core.safety.fence import fenced_problem, is_fenced
 from clusterboot.data.compare.sides import Side
 from clusterboot.data.counts import count_flushes, increase
 from clusterboot.data.migrate import refusals
-from clusterboot.data.migrate.cutover_timing import ROUND_SHARE, slow_round_problem
+from clusterboot.data.migrate.cutover_timing import PAUSES_PER_MINUTE, ROUND_SHARE, Pauses, slow_round_problem
 from clusterboot.data.migrate.fence import Fence, pause_writes, resume_writes
 from clusterboot.data.migrate.following import Following
 from clusterboot.data.migrate.members import read_roles, read_source_nodes, with_fence_settings
@@ -33,8 +33,6 @@ from clusterboot.errors import NodeFailed, OutOfTime, Problem, node_problem, not
 from clusterboot.events import Note
 from clusterboot.wire.ask import finish_tasks, now, poll_while
 
-_MAX_PAUSES = 5
-_SECONDS_BETWEEN_PAUSES = 1.0
 # Fencing and the rest of the cutover may take the max pause plus this many seconds. The limit is short
 # because clients get errors once the fence is up.
 _FENCED_SECONDS = 5.0
@@ -49,6 +47,7 @@ class Cutover:
     """Checks both sides of a migration, and performs the cutover.
 
     The views in `source` and `target` are from the start of the migration, and include all members.
+    `pause_seconds` is how long writes had to wait. It is None until the cutover has succeeded.
     """
 
     def __init__(
@@ -64,18 +63,24 @@ class Cutover:
         self._latest_source_views = source.views
         self._latest_target_views = target.views
         self._flushes_at_start: dict[str, int] = {}
+        self._pauses = Pauses()
+        self.pause_seconds: float | None = None
 
     async def check_source(self, *, attached: bool) -> list[refusals.SourceNode]:
         """Return the source's nodes. Raises if they cannot be followed or fenced."""
+        nodes = await self._read_source_nodes()
+        raise_problems(refusals.source_refusals(nodes, attached=attached))
+        return nodes
+
+    async def _read_source_nodes(self) -> list[refusals.SourceNode]:
+        """Return the source's nodes. Raises Refused if any is fenced."""
         session = self._source.session
         views = await with_fence_settings(session, self._latest_source_views)
         self._latest_source_views = views
         fenced = [name for name, view in views.items() if is_fenced(view)]
         if fenced:
             raise_problems([fenced_problem(fenced)])
-        nodes = await read_source_nodes(session, views, self._commands)
-        raise_problems(refusals.source_refusals(nodes, attached=attached))
-        return nodes
+        return await read_source_nodes(session, views, self._commands)
 
     @property
     def target_views(self) -> Views:
@@ -126,48 +131,56 @@ class Cutover:
                 if evicted_keys:
                     yield full_problem(view.name, evicted_keys)
 
-    def _refuse_changes(self, sources: Views, targets: Views) -> None:
-        problems = list(self._changes(self._source, sources))
-        problems += self._changes(self._target, targets)
+    def _refuse_changes(self) -> None:
+        problems = list(self._changes(self._source, self._latest_source_views))
+        problems += self._changes(self._target, self._latest_target_views)
         raise_problems(problems)
 
-    async def _read_all(self) -> None:
-        """Read all members of both sides. Raises if any has changed."""
-        sources, targets = await asyncio.gather(
+    async def _read_members(self) -> None:
+        """Update the views of all known members. Raises NodeFailed unless they all answer."""
+        self._latest_source_views, self._latest_target_views = await asyncio.gather(
             read_roles(self._source.session, self._latest_source_views),
             read_roles(self._target.session, self._latest_target_views),
         )
-        self._refuse_changes(sources, targets)
-        self._latest_source_views = sources
-        self._latest_target_views = targets
 
-    async def check_members(self) -> None:
-        """Raise unless all members of both sides answer. The target must also be in sync and writable."""
-
-        async def refresh_members() -> list[Problem]:
-            """Update the views of both sides, and return a problem for each member that is away."""
+    async def _find_absent_members(self) -> list[Problem]:
+        """Update the views of both sides, and return a problem for each member that is away."""
+        try:
             sources, source_away = await self._source.keys.members()
             targets, target_away = await self._target.keys.members()
             self._latest_source_views = self._latest_source_views.with_views(sources)
-            self._latest_target_views = targets
-            self._refuse_changes(sources, targets)
+            if self._target.is_cluster:
+                self._latest_target_views = targets
+            else:  # a standalone server stops listing a replica that is down, or that was promoted
+                self._latest_target_views = self._latest_target_views.with_views(targets)
             problems = [refusals.unreached_problem(problem, is_source=True) for problem in source_away]
             problems += [refusals.unreached_problem(problem, is_source=False) for problem in target_away]
-            note = f"waiting for {problems[0].node}" if problems else ""  # "" clears the note
-            self._session.report(Note(note))
-            return problems
+            if not problems:
+                await self._read_members()
+        except NodeFailed as failed:
+            problems = list(failed.problems)
+        self._refuse_changes()
+        note = f"waiting for {problems[0].node}" if problems else ""  # "" clears the note
+        self._session.report(Note(note))
+        return problems
 
-        still_unreached = await poll_while(refresh_members, _MEMBER_SECONDS, pause=_WATCH_SECONDS)
-        raise_problems(still_unreached)
-        await self._read_all()
-        raise_problems(unwritable_problems(self._latest_target_views))
-        raise_problems(
-            full_problem(name) for name, view in self._latest_target_views.items() if is_full(view)
-        )
-        await self._wait_for_replicas(_MEMBER_SECONDS)
-        # Both results are unused: `confirm_replicas` runs for its warnings, `check_source` for its refusals.
-        await confirm_replicas(self._session, self._target.views, self._latest_target_views)
-        await self.check_source(attached=True)
+    async def _find_obstacles(self) -> list[Problem]:
+        """Return what prevents a cutover for now. Raises if the copy can no longer be trusted."""
+        absent = await poll_while(self._find_absent_members, _MEMBER_SECONDS, pause=_WATCH_SECONDS)
+        if absent:
+            return absent
+        targets = self._latest_target_views
+        if unwritable := list(unwritable_problems(targets)):
+            return unwritable
+        if full := [full_problem(name) for name, view in targets.items() if is_full(view)]:
+            return full
+        try:
+            await self._wait_for_replicas(_MEMBER_SECONDS)
+            await confirm_replicas(self._session, self._target.views, targets)  # only for its warnings
+            nodes = await self._read_source_nodes()
+        except NodeFailed as failed:
+            return list(failed.problems)
+        return list(refusals.source_refusals(nodes, attached=True))
 
     async def _wait_for_replicas(self, seconds: float) -> None:
         """Raise NodeFailed unless the target's replicas catch up within `seconds`.
@@ -191,40 +204,53 @@ class Cutover:
             hint = "wait until 'clusterboot status TOPOLOGY' reports Ready"
             raise NodeFailed(node_problem("replica-behind", message, behind[0], hint=hint))
 
-    async def run(self, following: Following, max_pause: float) -> float:
-        """Pause and fence the source, and copy the last changes. Return the seconds since the pause began.
+    async def attempt(self, following: Following, max_pause: float) -> list[Problem]:
+        """Try to cut over, and return what has prevented it. Another attempt may then follow.
 
-        On success, this does not end the pause. On any failure, the source serves clients as before, except
-        on the nodes where the fence could not be lifted. Those nodes stay in `Fence.nodes`.
+        On success, the source is fenced and still paused. If this raises, the run must end. The source then
+        serves clients as before, except on the nodes that stay in `Fence.nodes`.
         """
-        last_pause_seconds = 0.0
-        slow_keys: dict[bytes, float] = {}
-        for attempt in range(_MAX_PAUSES):
+        pauses_left = PAUSES_PER_MINUTE
+        while True:
             async with following.in_background():
-                delay = _SECONDS_BETWEEN_PAUSES if attempt > 0 else 0
-                await asyncio.sleep(delay)
-                await self.check_members()
-            await following.catch_up(max_pause)
-            paused_at = now()
-            try:
-                with self._source.session.rewording_errors():
-                    await pause_writes(self._source.session.fleet, self._source_owner_names, max_pause)
-                await following.collect()
-                # Look for slow keys only now, because a huge key may have changed just before the pause.
-                slow_keys = following.slow_keys()
-                in_time = await _apply_in_time(following, slow_keys, paused_at, max_pause)
-                if in_time:
-                    await self._fence_and_finish(following, max_pause + _FENCED_SECONDS)
-                    return now() - paused_at
-            except BaseException:
-                # Run `_give_back` as a separate task, so that it finishes even if the run is canceled.
-                giving_back = asyncio.ensure_future(self._give_back())
-                await finish_tasks([giving_back], _LIFT_SECONDS)
-                raise
-            # This pause is too short for the remaining work, so end it and try again.
-            last_pause_seconds = now() - paused_at
-            await self.resume_writes()
-        raise OutOfTime(slow_round_problem(last_pause_seconds, slow_keys, max_pause))
+                if delay := self._pauses.seconds_until_next(now()):
+                    self._session.report(Note("waiting before writes are paused again"))
+                    await asyncio.sleep(delay)
+                obstacles = await self._find_obstacles()
+            if obstacles:
+                return obstacles
+            if behind := await following.catch_up(max_pause):
+                return [behind]
+            too_slow = await self._pause_and_fence(following, max_pause)
+            if not too_slow:
+                return []
+            pauses_left -= 1
+            if not pauses_left:
+                return [too_slow]
+
+    async def _pause_and_fence(self, following: Following, max_pause: float) -> Problem | None:
+        """Cut over. If the pause is too short for the remaining work, end it instead, and return why."""
+        paused_at = now()
+        try:
+            with self._source.session.rewording_errors():
+                await pause_writes(self._source.session.fleet, self._source_owner_names, max_pause)
+            await following.collect()
+            # Look for slow keys only now, because a huge key may have changed just before the pause.
+            slow_keys = following.slow_keys()
+            in_time = await _apply_in_time(following, slow_keys, paused_at, max_pause)
+            if in_time:
+                await self._fence_and_finish(following, max_pause + _FENCED_SECONDS)
+                self.pause_seconds = now() - paused_at
+                return None
+        except BaseException:
+            # Run `_give_back` as a separate task, so that it finishes even if the run is canceled.
+            giving_back = asyncio.ensure_future(self._give_back())
+            await finish_tasks([giving_back], _LIFT_SECONDS)
+            raise
+        paused_seconds = now() - paused_at
+        await self.resume_writes()
+        self._pauses.record_end(now())
+        return slow_round_problem(paused_seconds, slow_keys, max_pause)
 
     @property
     def _source_owner_names(self) -> list[str]:
@@ -248,7 +274,7 @@ class Cutover:
                 owners = self._latest_source_views.only(self._source_owner_names)
                 owners_at_fence = await read_roles(self._source.session, owners)
                 await following.collect()
-                await following.apply(paused=True)
+                await following.apply(everything=True)
                 await run_all(follower.finish() for follower in following.followers)
                 await self._prove(owners_at_fence)
         except TimeoutError:
@@ -258,7 +284,8 @@ class Cutover:
 
     async def _prove(self, owners_at_fence: Views) -> None:
         """Raise unless the target and its replicas have all writes, and the source is still fenced."""
-        await self._read_all()
+        await self._read_members()
+        self._refuse_changes()
         for view in self._latest_source_views.values():
             # INFO has this field only while the fence's setting, min-replicas-to-write, is in effect.
             if "min_slaves_good_slaves" not in view.info:
@@ -289,6 +316,6 @@ async def _apply_in_time(
     slow_keys_fit = sum(slow_keys.values()) <= round_limit
     if not slow_keys_fit:
         return False
-    await following.apply(paused=True)
+    await following.apply(everything=True)
     paused_for = now() - paused_at
     return paused_for <= 2 * round_limit  # the rest of the pause is reserved for the fence and the checks

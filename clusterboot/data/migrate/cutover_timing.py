@@ -1,19 +1,20 @@
-"""Decides when a migration is ready to cut over, and when to give up. Pure."""
+"""Decides when a migration is ready to cut over, and when it may pause writes. Pure."""
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Mapping
 from math import ceil, inf
 
 from clusterboot.base.wording import duration, milliseconds, quoted_key
-from clusterboot.errors import Problem, not_ready, refusal
+from clusterboot.errors import Problem, not_ready, refusal, warning
 
 # One round of copying may take at most this share of the pause. The reason is that a cutover needs two rounds
 # and a few checks.
 ROUND_SHARE = 1 / 4
 # The highest value that --max-pause accepts, in seconds.
 LONGEST_PAUSE = 60
-# Give up once the remaining work has not shrunk for this many seconds, and also for this many rounds.
+# An attempt ends once the remaining work has not shrunk for this many seconds, and also for this many rounds.
 _PATIENCE_SECONDS = 10.0
 _PATIENCE_ROUNDS = 5
 # The work counts as shrunk once the time that it needs falls below this share of the baseline. That shorter
@@ -22,6 +23,33 @@ _SHRUNK_SHARE = 0.9
 _QUIETER_TIME_ADVICE = (
     "if the writers can stop, use 'clusterboot restore' instead. Otherwise, wait for a quieter time"
 )
+PAUSES_PER_MINUTE = 5
+_SECONDS_BETWEEN_PAUSES = 1.0
+OVERLOAD_WARNING = warning(
+    "too-many-writes",
+    "following the source's writes leaves almost no time for the other keys.",
+    hint="reduce the writes if you can. The run continues, and speeds up once they drop",
+)
+
+
+class Pauses:
+    """Spaces out the pauses of a run, because each one delays the application."""
+
+    def __init__(self) -> None:
+        self._ended_at: deque[float] = deque(maxlen=PAUSES_PER_MINUTE)
+
+    def record_end(self, now: float) -> None:
+        """Record that a pause has just ended."""
+        self._ended_at.append(now)
+
+    def seconds_until_next(self, now: float) -> float:
+        """Return how long the next pause has to wait."""
+        earliest = now
+        if self._ended_at:
+            earliest = max(earliest, self._ended_at[-1] + _SECONDS_BETWEEN_PAUSES)
+        if len(self._ended_at) == PAUSES_PER_MINUTE:
+            earliest = max(earliest, self._ended_at[0] + 60)
+        return earliest - now
 
 
 class CatchUp:
@@ -30,6 +58,7 @@ class CatchUp:
     def __init__(self, max_pause: float, now: float) -> None:
         self._max_pause = max_pause
         self._needed_seconds = inf
+        self._long_rounds = 0  # how many rounds in a row were too long, even without the slow keys
         self._baseline_seconds = inf
         self._shrunk_at = now
         self._rounds_since_shrunk = 0
@@ -40,6 +69,10 @@ class CatchUp:
         `slow_keys` has the huge keys that still have to be copied, with the seconds that each key needs.
         """
         self._needed_seconds = seconds + sum(slow_keys.values())
+        if seconds > ROUND_SHARE * self._max_pause:
+            self._long_rounds += 1
+        else:
+            self._long_rounds = 0
         self._rounds_since_shrunk += 1
         if self._needed_seconds < _SHRUNK_SHARE * self._baseline_seconds:
             self._baseline_seconds = self._needed_seconds
@@ -50,6 +83,16 @@ class CatchUp:
     def is_ready(self) -> bool:
         """Whether the work that remained after the last round fits in the pause."""
         return self._needed_seconds <= ROUND_SHARE * self._max_pause
+
+    @property
+    def waits_for_slow_keys(self) -> bool:
+        """Whether the last round would have fit, had it not been for the slow keys."""
+        return not self.is_ready and self._long_rounds == 0
+
+    @property
+    def rounds_stay_too_long(self) -> bool:
+        """Whether the last two rounds were too long, and no shorter than the earlier ones."""
+        return self._long_rounds >= 2 and self._rounds_since_shrunk >= 2
 
     def is_hopeless(self, now: float) -> bool:
         """Return whether the remaining work has stopped shrinking."""

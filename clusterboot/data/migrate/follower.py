@@ -5,20 +5,24 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 from contextlib import AsyncExitStack
-from typing import cast
+from itertools import chain
+from typing import NamedTuple, cast
 
 from clusterboot.base.slots import slot_of_bytes, slots_of
 from clusterboot.base.wording import quoted_key
 from clusterboot.core.keys.differences import FIELD_TTL_TYPES, MISSING, NO_TTL
+from clusterboot.core.keys.node_keys import batches
 from clusterboot.core.nodes.parsing import parse_fields
-from clusterboot.core.nodes.views import to_int
-from clusterboot.data.migrate.backlog import Backlog, Obstacle, Replay
+from clusterboot.core.nodes.views import group_pairs, to_int
+from clusterboot.data.migrate.backlog import MEDIUM_KEY_BYTES, Backlog, Group, Obstacle, Replay
 from clusterboot.data.migrate.cutover_timing import overflow_problem
 from clusterboot.data.migrate.feed import Feed
 from clusterboot.data.migrate.refusals import differing_problem, obstacle_problem
 from clusterboot.data.migrate.writes import read_count_commands
+from clusterboot.data.parts import parts_by_size
+from clusterboot.data.restore.dumps import is_string
 from clusterboot.data.restore.key_writer import KeyWriter
-from clusterboot.data.router import Replies, Router
+from clusterboot.data.router import Form, Router
 from clusterboot.data.session import Session
 from clusterboot.data.sources.batches import KeyReader, Origin, Values
 from clusterboot.errors import NodeFailed, OutOfTime, error_from
@@ -31,10 +35,27 @@ _INFO_REPLICATION = encode_command(b"INFO", b"replication")
 # machine's memory.
 _MAX_CHANGED_KEYS = 10_000_000
 _REPLAYS_PER_REQUEST = 2000
+_SIZES_PER_REQUEST = 2000
+# A long round parses the feed whenever this much has arrived. Key names need less memory than commands.
+_UNPARSED_BYTES = 2**23
+_MULTI = encode_command(b"MULTI")
+_EXEC = encode_command(b"EXEC")
+
+
+class _Snapshot(NamedTuple):
+    """The `dumps` of some `keys` at a replication `offset`. A key that does not exist has None."""
+
+    keys: list[bytes]
+    dumps: list[bytes | None]
+    offset: int
 
 
 class Follower:
-    """Follows one primary. `copying` has the keys that the current round is copying."""
+    """Follows one primary. `copying` has the keys that the current round is copying.
+
+    With `replays_medium_keys`, keys that are not quite big are replayed too. That is a last resort, because a
+    replayed key is not compared by value, and makes the pause longer.
+    """
 
     def __init__(
         self,
@@ -57,12 +78,16 @@ class Follower:
         self._reader = KeyReader(origin, database=0, stack=stack)
         self._target = Router(session, writer.views, database=0, stack=stack)
         self.copying: set[bytes] = set()
+        self.replays_medium_keys = False
 
     async def collect(self) -> None:
         """Extend the backlog until it has every write that the source has acknowledged so far."""
-        name = self._origin.view.name
         [info] = await self._ask_source("INFO", [_INFO_REPLICATION])
         await self._feed.wait_for(_replication_offset(info))
+        await self._parse_feed()
+
+    async def _parse_feed(self) -> None:
+        name = self._origin.view.name
         try:
             for portion in self._feed.commands():
                 for words, start, end in portion:
@@ -73,26 +98,47 @@ class Follower:
         if len(self.backlog.changed) > _MAX_CHANGED_KEYS:
             raise OutOfTime(overflow_problem(name))
 
-    async def apply(self, *, paused: bool = False) -> None:
-        """Apply the backlog to the target. While writes are `paused`, leave nothing for later."""
-        work = self.backlog.take(now(), paused=paused)
-        self.copying = set()
-        for keys in work.batches + work.groups:
-            self.copying.update(keys)
+    async def apply(self, *, everything: bool = False) -> None:
+        """Apply the backlog to the target. With `everything`, no key is left for later."""
+        work = self.backlog.take(now(), everything=everything)
+        self.copying = set(chain.from_iterable(work.batches))
+        for groups in work.group_batches:
+            self.copying.update(*groups)
         await self._replay(work.replays)
         for keys in work.batches:
             started = now()
             await self._copy(keys)
             if len(keys) == 1:  # the time of a larger batch says nothing about a single key
                 self.backlog.note_copy(keys[0], now() - started)
-        for keys in work.groups:
+            if not everything:
+                await self._relieve_feed()
+        for groups in work.group_batches:
             started = now()
-            await self._copy_for_replay(keys)
-            for key in keys:  # a group is always copied whole, so each key takes the group's time
-                self.backlog.note_copy(key, now() - started)
+            await self._copy_for_replay(groups)
+            if len(groups) == 1:
+                for key in groups[0]:  # a group is always copied whole, so each key takes the group's time
+                    self.backlog.note_copy(key, now() - started)
+            if not everything:
+                await self._relieve_feed()
         self.copying = set()
-        if paused and self.backlog.changed:  # a failed replay has left keys to copy again
-            await self.apply(paused=True)
+        if everything and self.backlog.changed:  # a failed replay has left keys to copy again
+            await self.apply(everything=True)
+
+    async def copy_unmeasured(self, changed_keys: list[bytes]) -> None:
+        """Copy keys that the initial copy may not have reached. Any of them may be big, so measure them."""
+        for changed in batches(changed_keys, _SIZES_PER_REQUEST):
+            keys, _ = self._served_keys(list(changed))
+            replies = await self._ask_source("MEMORY USAGE", encode_per_key(["MEMORY USAGE"], keys))
+            sizes = [size if isinstance(size, int) else 0 for size in replies]
+            for part in parts_by_size(sizes, self._origin.batch_bytes):
+                await self._copy(keys[part])
+                await self._relieve_feed()
+
+    async def _relieve_feed(self) -> None:
+        """Keep writes from piling up on this machine during a long round. No copy may be in flight."""
+        if self._feed.received - self._feed.parsed > _UNPARSED_BYTES:
+            await self._parse_feed()
+            await self._replay(self.backlog.take_replays())
 
     def _served_keys(self, keys: list[bytes]) -> tuple[list[bytes], list[int]]:
         """Return the keys that are in this primary's slots, and their slots."""
@@ -106,6 +152,10 @@ class Follower:
         keys, slots = self._served_keys(changed)
         values = await self._reader.values(keys, slots)
         await self._write(keys, values)
+        if self.replays_medium_keys:
+            for key, dump in zip(values.keys, values.dumps, strict=True):
+                if len(dump) >= MEDIUM_KEY_BYTES and not is_string(dump):  # a string is quick to copy
+                    self.backlog.count_as_big(key, len(dump))
 
     async def _write(self, keys: list[bytes], values: Values) -> None:
         """Write the `values` to the target. Any of the `keys` without a value is deleted there."""
@@ -116,34 +166,55 @@ class Follower:
             self.backlog.note_deleted(gone)
             await self._target.unlink(list(gone))
 
-    async def _copy_for_replay(self, group: list[bytes]) -> None:
-        """Copy keys of one slot, and record the replication offset at which they were read.
-
-        One transaction reads both the keys and the offset, so that no write can come between them.
-        """
-        keys, slots = self._served_keys(group)
-        queued = [*encode_per_key(["DUMP"], keys), _INFO_REPLICATION]
-        commands = [encode_command(b"MULTI"), *queued, encode_command(b"EXEC")]
-        # A server that is over its maxmemory may refuse to queue commands.
-        replies = await self._ask_source("EXEC", commands, ignore="^OOM|^EXECABORT")
-        # The reply to MULTI comes first, then one QUEUED per command, and then the elements of EXEC's reply.
-        # If EXEC has failed, its error takes the place of `info`, and `any_rejected` catches that below.
-        exec_start = 1 + len(queued)
-        *dumps, info = replies[exec_start:]
-        # Never replay a group that has field TTLs. A field could expire on the target while the command that
-        # extends its TTL is still on the way.
-        has_field_ttls = any(isinstance(dump, bytes) and dump[0] in FIELD_TTL_TYPES for dump in dumps)
-        if has_field_ttls or any_rejected(replies):
-            self.backlog.cancel_replay(keys, permanently=has_field_ttls)
-            await self._copy(keys)
-            return
+    async def _copy_for_replay(self, groups: list[Group]) -> None:
+        """Copy groups of keys, and record the replication offset at which each group was read."""
+        snapshots = await self._read_groups(groups)
+        keys: list[bytes] = []
+        dumps: list[bytes] = []
+        replayable = []
+        for snapshot in snapshots:
+            # Never replay a group that has field TTLs. A field could expire on the target while the command
+            # that extends its TTL is still on the way.
+            if any(dump and dump[0] in FIELD_TTL_TYPES for dump in snapshot.dumps):
+                self.backlog.never_replay(snapshot.keys)
+                continue
+            replayable.append(snapshot)
+            keys += snapshot.keys
+            dumps += cast("list[bytes]", snapshot.dumps)
         # A whole key could expire too early in the same way, so a replayed key gets its TTL at the cutover.
-        values = Values(keys, slots, dumps=cast("list[bytes]", dumps), expiry=[NO_TTL] * len(dumps))
+        values = Values(keys, slots_of(keys), dumps, expiry=[NO_TTL] * len(keys))
         existing = values.only([dump is not None for dump in dumps])
         await self._write(keys, existing)
-        offset = _replication_offset(info)
-        for key in keys:
-            self.backlog.replayed[key] = offset
+        for snapshot in replayable:
+            self.backlog.start_replay(snapshot.keys, snapshot.offset)
+        others = set(chain.from_iterable(groups)).difference(keys)
+        if others:
+            await self._copy(list(others))
+
+    async def _read_groups(self, groups: list[Group]) -> list[_Snapshot]:
+        """Read each group along with the offset, in one transaction, so that no write comes between them.
+
+        Returns nothing if the source refuses to queue a command, as it may when it is over its maxmemory.
+        """
+        served = []
+        commands = []
+        for group in groups:
+            keys, _ = self._served_keys(group)
+            served.append(keys)
+            commands += [_MULTI, *encode_per_key(["DUMP"], keys), _INFO_REPLICATION, _EXEC]
+        replies = await self._ask_source("EXEC", commands, ignore="^OOM|^EXECABORT")
+        if any_rejected(replies):
+            return []
+        snapshots = []
+        position = 0
+        for keys in served:
+            # The reply to MULTI comes first, then one QUEUED per command, and then one result per command.
+            command_count = len(keys) + 1
+            results_start = position + 1 + command_count
+            position = results_start + command_count
+            *dumps, info = replies[results_start:position]
+            snapshots.append(_Snapshot(keys, cast("list[bytes | None]", dumps), _replication_offset(info)))
+        return snapshots
 
     async def _replay(self, replays: Sequence[Replay]) -> None:
         slots = [slot_of_bytes(keys[0]) for keys, _ in replays]
@@ -151,7 +222,7 @@ class Follower:
         for start in range(0, len(replays), _REPLAYS_PER_REQUEST):
             end = start + _REPLAYS_PER_REQUEST
             commands = [encode_command(*words) for _, words in replays[start:end]]
-            replies += await self._target.ask_once("replay", slots[start:end], commands, Replies.NESTED)
+            replies += await self._target.ask_once("replay", slots[start:end], commands, Form.NESTED)
         if not any_rejected(replies):
             return
         for slot, reply, (keys, _) in zip(slots, replies, replays, strict=True):
@@ -166,15 +237,17 @@ class Follower:
 
     async def finish(self) -> None:
         """Check the lengths of the replayed keys, and give them their TTLs. The source must be fenced."""
-        keys = list(self.backlog.replayed)
+        # If no command was replayed on a key, the key still matches its dump, so TYPE is enough.
+        lengths = self.backlog.lengths
+        keys_by_command = group_pairs((lengths.get(key, b"TYPE"), key) for key in self.backlog.replayed)
+        keys = []
+        length_queries = []
+        for command, alike in keys_by_command.items():  # such as LLEN, and all lists
+            keys += alike
+            length_queries += encode_per_key([command.decode()], alike)
         if not keys:
             return
         slots = slots_of(keys)
-        # If no command was replayed on a key, the key still matches its dump, so EXISTS is enough.
-        length_commands = [self.backlog.lengths.get(key, b"EXISTS") for key in keys]  # such as LLEN
-        length_queries = [
-            encode_command(command, key) for command, key in zip(length_commands, keys, strict=True)
-        ]
         clocks = await self._writer.clocks_for(self._origin)
         # Copy the absolute expiry times if possible. Copy the remaining TTLs instead if the clocks differ, or
         # if the source has only PTTL. `expiries` below holds whichever of the two was read.
@@ -194,8 +267,7 @@ class Follower:
             if source_length != target_length:
                 message = f"the key {quoted_key(key)} has a different length on the target."
                 raise NodeFailed(differing_problem(message))
-        streams = [key for key, command in zip(keys, length_commands, strict=True) if command == b"XLEN"]
-        await self._copy_read_counts(streams)
+        await self._copy_read_counts(keys_by_command.get(b"XLEN", []))
         await self._set_ttls(expire_command, keys, slots, expiries)
 
     async def _set_ttls(
@@ -213,8 +285,9 @@ class Follower:
                 expiring_slots.append(slot)
                 commands.append(encode_command(expire_command, key, b"%d" % expiry))
         replies = await self._target.ask(expire_command.decode(), expiring_slots, commands)
-        for slot, reply in zip(expiring_slots, replies, strict=True):
-            raise_errors(self._target.owners[slot], reply)
+        if any_rejected(replies):
+            for slot, reply in zip(expiring_slots, replies, strict=True):
+                raise_errors(self._target.owners[slot], reply)
 
     async def _copy_read_counts(self, streams: Sequence[bytes]) -> None:
         """Copy the read counts of the streams' consumer groups, from which a server computes a group's lag.
@@ -241,7 +314,8 @@ class Follower:
         source = await self._reader.connect()
         with self._origin.rewording_errors():
             replies = await source.ask(label, b"".join(commands), len(commands))
-            raise_errors(source.node, *replies, ignore=ignore)
+            if any_rejected(replies):
+                raise_errors(source.node, *replies, ignore=ignore)
         return replies
 
 

@@ -10,16 +10,18 @@ from typing import Any, TypeVar, cast
 from clusterboot.base.causes import Cause
 from clusterboot.core.application.users import parse_users
 from clusterboot.core.goal.standalone import command_calls
-from clusterboot.core.nodes.parsing import parse_client, parse_info
+from clusterboot.core.nodes.parsing import parse_client, parse_fields, parse_info
 from clusterboot.core.nodes.views import View, Views
 from clusterboot.core.observe.setups import ACL_LIST, config_queries, rejection_notes
 from clusterboot.core.observe.survey import with_peers
 from clusterboot.core.safety.fence import FENCE_SETTING
 from clusterboot.data.migrate.refusals import ASKER_NAME, MAX_LAG_SETTING, SourceNode, needs_restore
 from clusterboot.data.migrate.successor import successor_problems
+from clusterboot.data.migrate.workload import Statistics, write_rate
 from clusterboot.data.migrate.writes import CommandTable, command_table
+from clusterboot.data.results import WriteRate
 from clusterboot.data.sources.live_session import LiveSession
-from clusterboot.data.sources.live_source import as_cluster_node
+from clusterboot.data.standalone import as_cluster_node
 from clusterboot.errors import Exit, NodeFailed, Problem, raise_problems
 from clusterboot.wire.ask import (
     CLUSTER_INFO,
@@ -29,6 +31,7 @@ from clusterboot.wire.ask import (
     as_text,
     ask_all,
     ask_or_raise,
+    now,
 )
 from clusterboot.wire.permissions import missing_permissions
 from clusterboot.wire.raw import encode_command
@@ -44,6 +47,8 @@ T = TypeVar("T")
 
 _FENCE_COMMANDS: Sequence[Command] = (("CONFIG", "GET"), ("CONFIG", "SET"), ("CLIENT", "LIST"))
 _SET_NAME: Command = ("CLIENT", "SETNAME", ASKER_NAME)
+# A dry run watches the source's writes for this long.
+_RATE_SECONDS = 1.0
 
 
 async def _read_all(
@@ -68,7 +73,7 @@ async def read_roles(session: LiveSession, views: Views) -> Views:
         view = replace(views[name], info=info, databases=databases)
         if in_cluster:
             return with_peers(session.fleet, view, *cluster_replies)
-        return as_cluster_node(view)  # give a standalone server a role and slots too
+        return as_cluster_node(view, view.me.primary_id)  # give a standalone server a role and slots too
 
     latest = await _read_all(session, views, read)
     return Views({view.name: view for view in latest})
@@ -105,6 +110,27 @@ async def read_source_nodes(session: LiveSession, views: Views, table: CommandTa
         return SourceNode(view=views[name], clients=clients, module_writes=module_writes)
 
     return await _read_all(session, views, read)
+
+
+async def read_statistics(session: LiveSession, owners: Sequence[View]) -> list[Statistics]:
+    """Return the statistics of the source's primaries. Raises NodeFailed."""
+
+    async def read(name: str) -> Statistics:
+        info, stats = await ask_or_raise(session.fleet, name, ("INFO",), COMMAND_STATS)
+        return Statistics(fields=parse_fields(info), calls=command_calls(as_text(stats)))
+
+    return await _read_all(session, [view.name for view in owners], read)
+
+
+async def measure_writes(session: LiveSession, owners: Sequence[View], table: CommandTable) -> WriteRate:
+    """Watch the source's primaries for a moment, and return their total write rate. Raises NodeFailed."""
+    before = await read_statistics(session, owners)
+    start = now()
+    await asyncio.sleep(_RATE_SECONDS)
+    after = await read_statistics(session, owners)
+    seconds = now() - start
+    rates = [write_rate(first, second, seconds, table) for first, second in zip(before, after, strict=True)]
+    return WriteRate(writes=sum(rate.writes for rate in rates), size=sum(rate.size for rate in rates))
 
 
 async def read_command_table(session: LiveSession, views: Views) -> CommandTable:

@@ -2,12 +2,12 @@
 
     check    that the source can be followed and fenced, and everything that `restore` checks
     attach   to each source primary's replication stream, which names every key that changes from then on
-    copy     all keys, as `restore` does. Changes are applied only afterward, so that no old value
-             overwrites a newer one
+    copy     all keys, as `restore` does. If changed keys pile up, the copy waits while they are applied
     follow   the changes, until one round of copying fits in the pause
     compare  all keys by value, while following
     save     the target's primaries, so that clients do not switch to nodes with nothing on disk
-    cutover  pause writes, fence the source, copy the last changes, and check both sides
+    cutover  pause writes, fence the source, copy the last changes, and check both sides. If something
+             prevents that before the fence, keep following, and try again
     switch   the clients with the user's command
     save     all nodes of the target, because users delete the source afterward. Clients can write to the
              target during this save
@@ -18,7 +18,8 @@ fence.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack, suppress
 from typing import NamedTuple
 
@@ -32,39 +33,48 @@ from clusterboot.core.safety.fence import is_fenced
 from clusterboot.data.backup.snapshot import check_backlog
 from clusterboot.data.compare.comparison import Comparison
 from clusterboot.data.compare.sides import Side, look_at_side
-from clusterboot.data.migrate import members, refusals
+from clusterboot.data.migrate import members, refusals, workload
 from clusterboot.data.migrate.backlog import Backlog
 from clusterboot.data.migrate.cutover import Cutover
 from clusterboot.data.migrate.cutover_timing import distance_refusal
+from clusterboot.data.migrate.discard import Discard
 from clusterboot.data.migrate.feed import open_feed
 from clusterboot.data.migrate.fence import Fence
 from clusterboot.data.migrate.follower import Follower
 from clusterboot.data.migrate.following import Following
+from clusterboot.data.migrate.postponing import Patience
+from clusterboot.data.migrate.replay_budget import keys_per_shard
 from clusterboot.data.migrate.writes import CommandTable
 from clusterboot.data.restore.key_writer import KeyWriter
 from clusterboot.data.restore.restore import Checked, Restore, RestoreRequest, save_target
+from clusterboot.data.restore.target import look_at_target
 from clusterboot.data.restore.target_checks import same_server_refusal
-from clusterboot.data.results import MigrateResult, OnExisting, RestoreResult
+from clusterboot.data.results import Discarded, MigrateResult, OnExisting, RestoreResult
 from clusterboot.data.session import Session, run_all, running_alongside
 from clusterboot.data.shards import refuse_moving_slots
 from clusterboot.data.sources.batches import Origin
 from clusterboot.data.sources.live_session import LiveSession
 from clusterboot.data.sources.live_source import live_source
-from clusterboot.errors import ClusterbootError, NodeFailed, error_from, raise_problems
+from clusterboot.errors import ClusterbootError, NodeFailed, Problem, error_from, raise_problems
 from clusterboot.events import FollowProgress
-from clusterboot.wire.ask import COMMAND_STATS, as_text, ask_each, round_trip_seconds
+from clusterboot.wire.ask import COMMAND_STATS, as_text, ask_each, now, round_trip_seconds
 
 # The commands that delete keys on the target, and that give replayed keys their TTLs.
 _KEY_WRITES = ("UNLINK", "PEXPIRE", "PEXPIREAT")
 # The permission check tests only these replayed commands. Each stands for the other commands of its type.
 _REPLAYED_WRITES = ("LSET", "SREM", "HINCRBY", "ZADD", "XDEL", "SETBIT", "SETRANGE")
+_SECONDS_BETWEEN_ATTEMPTS = 2.0
 
 
 class MigrateRequest(NamedTuple):
     """What to migrate. With `discard`, the target may have keys. `max_pause` is in seconds.
 
-    `before_write` is called before the first write. `confirm` is passed a function that returns the current
-    lag, and `confirm` returns once the cutover may begin. `switch` points the clients at the target.
+    `before_write` is called before the first write. `confirm` returns once the cutover may begin. It is
+    passed a function that returns the current lag, and the problems that have prevented the last attempt.
+    `switch` points the clients at the target.
+
+    In an `attended` run, `confirm_discard` returns once the target's keys may be deleted, and the user
+    decides when to give up.
     """
 
     source: LiveSession
@@ -73,12 +83,14 @@ class MigrateRequest(NamedTuple):
     max_pause: float
     dry_run: bool
     before_write: Callable[[], None]
-    confirm: Callable[[Callable[[], FollowProgress]], Awaitable[None]]
+    attended: bool
+    confirm_discard: Callable[[Discarded], Awaitable[None]]
+    confirm: Callable[[Callable[[], FollowProgress], Sequence[Problem]], Awaitable[None]]
     switch: Callable[[], Awaitable[None]]
 
 
 async def migrate(session: Session, request: MigrateRequest) -> MigrateResult:
-    """Migrate a source to the session's cluster. If this raises, the error has a `partial_result`."""
+    """Migrate a source to the session's target. If this raises, the error has a `partial_result`."""
     migration = _Migration(session, request)
 
     def add_outcome(error: ClusterbootError) -> None:
@@ -100,6 +112,8 @@ class _Migration:
         self._restore = Restore(session, restore_request)
         self._fence = Fence(request.source.fleet)
         self._following: Following | None = None
+        self._discard: Discard | None = None
+        self._patience: Patience | None = None
         self._big_keys: dict[bytes, int] = {}
         self._result = MigrateResult()
 
@@ -109,39 +123,56 @@ class _Migration:
         has_begun = self._restore.writer is not None
         if not has_begun and not copy.dry_run:  # so far, the counts are only a plan
             copy = copy._replace(keys=0, replaced=0, libraries=0)
+        discarded = self._discard.counts if self._discard else Discarded()
+        if has_begun:
+            # The copy also finds the keys that a follower has written first. They were not there before.
+            replaced = min(copy.replaced, discarded.overwritten)
+            copy = copy._replace(keys=copy.keys + copy.kept, kept=0, replaced=replaced)
         followed = self._following.writes if self._following else 0
-        return self._result._replace(copy=copy, followed=followed, fenced=bool(self._fence.nodes))
+        return self._result._replace(
+            copy=copy, discarded=discarded, followed=followed, fenced=bool(self._fence.nodes)
+        )
 
     async def run(self) -> None:
         session = self._session
         request = self._request
         async with session.running(request.source), AsyncExitStack() as stack:
             source, target = await self._look()
+            # Read these before the probes below add to them.
+            statistics = await members.read_statistics(request.source, source.owners)
+            await members.refuse_missing_commands(request.source, source.views, try_psync=request.dry_run)
             commands = await members.read_command_table(request.source, source.views)
             cutover = Cutover(session, source, target, commands, self._fence)
             await self._check(source, target, cutover)
             checked = await self._restore.check(stack)
+            if target.is_cluster and not source.is_cluster:
+                node = source.owners[0].name
+                calls = statistics[0].calls
+                session.warn(workload.multi_key_warnings(node, calls, commands, has_feed=not request.dry_run))
+            if request.discard:
+                self._discard = Discard(session, source, target)
             if request.dry_run:
+                await self._preview(source, commands)
                 return
+            if self._discard and request.attended:
+                await self._discard.ask(request.confirm_discard)
             following = await self._attach(source, target, commands, checked, stack)
             self._following = following
             await cutover.check_source(attached=True)  # another run may have attached at the same time
-            if request.discard:
-                target_now = await members.read_roles(request.target, _owner_views(target))
-                raise_problems([refusals.busy_target_refusal(before=target.views, after=target_now)])
+            if self._discard:
+                await self._discard.refuse_used_target()
             await cutover.begin()
             request.before_write()
             try:
-                async with running_alongside(cutover.watch(), following.report_progress()):
-                    await self._copy_and_compare(source, target, checked, following)
-                session.begin_phase("cutover", detail="", activity="cutting over")
-                pause_seconds = await cutover.run(following, request.max_pause)
+                async with running_alongside(following.report_progress()):
+                    async with running_alongside(cutover.watch()):
+                        await self._copy_and_compare(source, target, checked, following)
+                    await self._cut_over(cutover, following)
             except NodeFailed as failed:
                 # If a primary has changed, report that instead. A lost connection or a redirection is often
                 # only the symptom of a failover.
                 changes = await cutover.primary_changes()
                 raise error_from(changes or failed.problems) from None
-            self._result = self._result._replace(pause_seconds=pause_seconds, keys=cutover.target_keys)
         # The feeds are closed by now, so nothing can overwrite what the clients write to the target.
         try:
             await request.switch()
@@ -170,11 +201,13 @@ class _Migration:
         names = f"{request.source.name} and {request.target.name}"
         self._session.begin_phase("look", names, "checking the nodes")
         source = await _look_at_members(request.source, is_source=True)
+        if len(self._session.topology.nodes) == 1:
+            # Refuse a standalone server first, unless the user has asked for one.
+            await look_at_target(self._session)
         target = await _look_at_members(request.target, is_source=False)
         origins = await source.keys.origins()
         for origin in origins:
             raise_problems([same_server_refusal(origin, {"the target": target.views.values()})])
-        await members.refuse_missing_commands(request.source, source.views, try_psync=request.dry_run)
         return source, target
 
     async def _check(self, source: Side, target: Side, cutover: Cutover) -> None:
@@ -185,8 +218,10 @@ class _Migration:
         session = self._session
         request = self._request
         nodes = await cutover.check_source(attached=False)
+        if not target.is_cluster:
+            raise_problems(map(refusals.shared_target_refusal, target.owners))
         raise_problems([refusals.target_keys_refusal(source.owners, target.owners, discard=request.discard)])
-        if source.owners[0].info.get("cluster_enabled") == "1":
+        if source.is_cluster:
             with request.source.rewording_errors():
                 await refuse_moving_slots(request.source.fleet, source.views)
         await source.refuse_unreadable()
@@ -209,6 +244,15 @@ class _Migration:
         )
         session.warn(warnings)
 
+    async def _preview(self, source: Side, commands: CommandTable) -> None:
+        """Find out what a dry run reports beyond its checks."""
+        self._session.begin_phase("check", "the source's write rate", "measuring the source's writes")
+        rate = await members.measure_writes(source.session, source.owners, commands)
+        self._session.warn(workload.rate_warnings(rate))
+        self._result = self._result._replace(write_rate=rate)
+        if self._discard:
+            await self._discard.preview()
+
     async def _attach(
         self, source: Side, target: Side, commands: CommandTable, checked: Checked, stack: AsyncExitStack
     ) -> Following:
@@ -222,6 +266,7 @@ class _Migration:
             session, checked.views, policy="replace", inventory=checked.inventory, big_keys=self._big_keys
         )
         followers = []
+        max_replayed = keys_per_shard(self._request.max_pause, shards=len(source.owners))
 
         async def attach(origin: Origin) -> None:
             try:
@@ -230,31 +275,39 @@ class _Migration:
                 if failed.problems[0].cause in Cause.FORBIDDEN:
                     raise error_from(members.as_refusals("cannot-follow", failed.problems)) from None
                 raise NodeFailed(*map(source_session.reword, failed.problems)) from failed
-            backlog = Backlog(commands, self._big_keys)
+            backlog = Backlog(commands, self._big_keys, max_replayed, target_has_slots=target.is_cluster)
             followers.append(Follower(origin, feed, backlog, session, writer, stack))
 
-        origins = [source_session.origin(view, view.me.slots) for view in source.owners]
+        origins = []
+        for view in source.owners:
+            with source_session.rewording_errors():
+                latest = await source_session.with_info(view)  # an origin needs the server's current time
+            origins.append(source_session.origin(latest, view.me.slots))
         await run_all(attach(origin) for origin in origins)
         return Following(session, source, target, followers, checked.inventory.libraries)
 
     async def _copy_and_compare(
         self, source: Side, target: Side, checked: Checked, following: Following
     ) -> None:
-        """Make the target ready for the cutover, and wait for the user's confirmation."""
+        """Make the target ready for the cutover."""
         session = self._session
         request = self._request
-        async with following.in_background(only_collect=True):
-            if request.discard:
-                session.begin_phase("check", "deleting the keys that the source lacks", "deleting keys")
-                await Comparison(source, target).delete_extra_keys()
+        async with following.during_copy():
+            if self._discard:
+                await self._discard.delete_extra_keys()
             await self._restore.copy(checked, self._big_keys)
         session.begin_phase("follow", "catching up", "catching up with the source")
-        await following.catch_up(request.max_pause)
+        await following.catch_up(request.max_pause)  # if that fails, only the cutover has to wait
         session.begin_phase("compare", "all keys, by value", "comparing the keys")
         comparison = Comparison(source, target, following.only_stable)
-        async with following.in_background():
+        async with following.during_comparison():
             await comparison.run()
-        self._result = self._result._replace(compared=comparison.compared)
+        self._result = self._result._replace(
+            compared=comparison.compared - following.uncomparable,
+            changing=comparison.skipped,
+            uncomparable=following.uncomparable,
+        )
+        session.warn(refusals.uncompared_warnings(following.uncomparable))
         differences = comparison.named
         if differences:
             first = differences[0]
@@ -263,13 +316,46 @@ class _Migration:
             raise NodeFailed(refusals.differing_problem(message))
         async with following.in_background():
             await save_target(session, _owner_views(target))
+
+    async def _cut_over(self, cutover: Cutover, following: Following) -> None:
+        """Try to cut over until it succeeds, or until the user or an unattended run gives up."""
+        session = self._session
+        request = self._request
         session.begin_phase("follow", "catching up", "catching up with the source")
-        await following.catch_up(request.max_pause)
+        behind = await following.catch_up(request.max_pause)
+        obstacles = [behind] if behind else []
+        if not obstacles:
+            session.begin_phase("follow", "ready to cut over", "following the source")
+        while cutover.pause_seconds is None:
+            async with running_alongside(cutover.watch()):
+                if obstacles and not request.attended:
+                    await self._wait_for_next_attempt(following, obstacles)
+                await self._confirm(following, obstacles)
+            session.begin_phase("cutover", detail="", activity="cutting over")
+            problems = await cutover.attempt(following, request.max_pause)
+            obstacles = [session.adapted(problem) for problem in problems]
+        self._result = self._result._replace(
+            pause_seconds=cutover.pause_seconds,
+            keys=cutover.target_keys,
+            replayed=following.replayed_count,
+            changing=max(0, self._result.changing - following.skipped_replayed_count),
+        )
+
+    async def _wait_for_next_attempt(self, following: Following, obstacles: Sequence[Problem]) -> None:
+        """Report the obstacles, and keep following for a moment. Raises them once the time is up."""
+        if self._patience is None:
+            self._patience = Patience(self._session.deadline.elapsed, now())
+        if now() >= self._patience.ends_at:
+            raise error_from(obstacles)
+        self._session.warn(self._patience.new_warnings(obstacles, now()))
+        async with following.in_background():
+            await asyncio.sleep(_SECONDS_BETWEEN_ATTEMPTS)
+
+    async def _confirm(self, following: Following, obstacles: Sequence[Problem]) -> None:
         following.warn_of_cross_slot_commands()  # the result is ignored, because the user is asked anyway
-        session.begin_phase("follow", "ready to cut over", "following the source")
         while True:  # if a new warning appears after the user has answered, ask again
             async with following.in_background():
-                await request.confirm(following.progress)
+                await self._request.confirm(following.progress, obstacles)
             await following.collect()
             has_new_warning = following.warn_of_cross_slot_commands()
             if not has_new_warning:

@@ -8,6 +8,7 @@ from functools import partial
 from typing import NamedTuple
 
 from clusterboot.base.wording import count_of, join_few, with_verb
+from clusterboot.core.goal.standalone import HASH_TAG_HINT
 from clusterboot.core.nodes.replication_history import was_demoted
 from clusterboot.core.nodes.views import Version, View, Views, to_int
 from clusterboot.core.safety.fence import FENCE_SETTING
@@ -28,11 +29,6 @@ _MAX_SHOWN_COMMAND = 50
 # This advice is for accidents on the source. The target may then have the last copy of the keys, and starting
 # the migration over would delete that copy.
 CHECK_SOURCE = "make sure that the source still has its keys"
-UNCOMPARED_WARNING = warning(
-    "not-compared",
-    "some keys of module types were copied, but cannot be compared, because their dumps vary.",
-    hint="check some of them with the module's own commands",
-)
 # `commands/migrate` adds the line that runs `restore`.
 needs_restore = partial(
     refusal,
@@ -214,9 +210,21 @@ def target_keys_refusal(source: Iterable[View], target: Iterable[View], *, disca
     if source_is_empty:
         hint = "name the source first, and the target last"
         return refusal("target-has-keys", f"{message}, and the source has none.", hint=hint)
-    hint = "use an empty cluster. If these keys are only from an unfinished 'migrate', add '--existing "
+    hint = "use an empty target. If these keys are outdated, as after an earlier 'migrate', add '--existing "
     hint += "discard', which overwrites or deletes all of them"
     return refusal("target-has-keys", f"{message}.", hint=hint)
+
+
+def shared_target_refusal(view: View) -> Problem | None:
+    """Return a refusal if a standalone target has keys outside database 0, as another application may."""
+    others = [number for number, keys in sorted(view.databases.items()) if number != 0 and keys]
+    if not others:
+        return None
+    message = (
+        f"the target {view.name} has keys in {describe_databases(others)}, which 'migrate' never discards."
+    )
+    hint = "use a server that no other application uses, or move these keys to another server first"
+    return refusal("target-has-keys", message, view.name, hint=hint)
 
 
 def busy_target_refusal(before: Views, after: Views) -> Problem | None:
@@ -327,5 +335,11 @@ def cross_slot_warnings(counts: Mapping[str, int]) -> Iterator[Problem]:
     if counts:
         calls = [f"{name} ({count_of(count, 'call')})" for name, count in sorted(counts.items())]
         message = f"clients send {join_few(calls)} with keys in different slots. The target will reject them."
-        hint = "give related keys the same hash tag, as in {user1}:name"
-        yield warning("commands-limited", message, hint=hint)
+        yield warning("commands-limited", message, hint=HASH_TAG_HINT)
+
+
+def uncompared_warnings(count: int) -> Iterator[Problem]:
+    """Yield a warning if the comparison had no answer for some keys."""
+    if count:
+        message = f"{count:,} of the copied keys cannot be compared, because the dumps of their type vary."
+        yield warning("not-compared", message, hint="check some of them with the commands for that type")

@@ -53,18 +53,32 @@ class CommandTable(NamedTuple):
     """A server's commands.
 
     `positions` tells, by command name, where a command's keys are. `module_writes` names the write commands
-    of modules.
+    of modules. `writes` names all write commands, and `multi_key` those commands that can name several keys.
+    `reads` names the commands that never write.
     """
 
     positions: dict[bytes, KeyPositions]
     module_writes: frozenset[bytes]
+    writes: frozenset[bytes]
+    reads: frozenset[bytes]
+    multi_key: frozenset[bytes]
 
 
 def command_table(rows: Iterable[Any]) -> CommandTable:
     """Build the table from a reply to COMMAND. Commands that cannot be followed get no `positions`."""
     positions = {}
     module_writes = set()
+    writes = set()
+    reads = set()
+    multi_key = set()
     for name, flags, first, last, step in _with_subcommands(rows):
+        movable = b"movablekeys" in flags
+        if b"write" in flags:
+            writes.add(name)
+        if b"readonly" in flags:
+            reads.add(name)
+        if movable or first != last:
+            multi_key.add(name)
         # Treat a name with a dot as a module command too. Redis 6.2 does not flag module commands, but nearly
         # all of them are named like JSON.SET.
         if b"module" in flags or b"." in name:
@@ -73,7 +87,6 @@ def command_table(rows: Iterable[Any]) -> CommandTable:
             continue
         if name in _SCRIPTS:
             continue
-        movable = b"movablekeys" in flags
         has_fixed_keys = first != 0
         if has_fixed_keys:
             # `last` is inclusive, and counts from the end if it is negative. So -1 means the final word.
@@ -82,7 +95,13 @@ def command_table(rows: Iterable[Any]) -> CommandTable:
         elif movable:
             no_words = slice(0)
             positions[name] = KeyPositions(keys=no_words, movable=True)
-    return CommandTable(positions, frozenset(module_writes))
+    return CommandTable(
+        positions,
+        module_writes=frozenset(module_writes),
+        writes=frozenset(writes),
+        reads=frozenset(reads),
+        multi_key=frozenset(multi_key),
+    )
 
 
 def _with_subcommands(rows: Iterable[Any]) -> Iterator[tuple[bytes, list[bytes], int, int, int]]:

@@ -69,6 +69,11 @@ def redis_only_kind(dump: bytes) -> str:
     return _REDIS_ONLY_TYPES.get(dump[0], f"values of RDB type {dump[0]}")
 
 
+def is_string(dump: bytes) -> bool:
+    """Return whether the value is a string."""
+    return dump[0] == _STRING
+
+
 def module_type(dump: bytes) -> str:
     """Return the type name of a module's value, or "" for any other value.
 

@@ -176,7 +176,7 @@ class Inventory:
         problem = target_checks.database_refusal(
             source=origins[0].source,
             keys=keys_by_database,
-            node=node,
+            node=self._views[node],
             needed=needed,
             command_with=self._command_with,
         )

@@ -203,8 +203,11 @@ def _big_key_refusal(key: bytes, size: int, limits: SizeLimits) -> Problem:
 
 
 def _slow_key_warning(key: bytes, seconds: float, owner: View) -> Problem:
-    message = f"restoring the key {quoted_key(key)} may block {owner.name} for about {seconds:.1f} s, "
-    message += f"and a node that is silent for {owner.node_timeout:g} s is failed over."
+    message = f"restoring the key {quoted_key(key)} may block {owner.name} for about {seconds:.1f} s"
+    if owner.is_standalone:
+        hint = "if Sentinel monitors it, make sure that down-after-milliseconds is higher"
+        return warning("key-too-big", f"{message}.", owner.name, hint=hint)
+    message += f", and a node that is silent for {owner.node_timeout:g} s is failed over."
     safe_seconds = ceil(2 * seconds + 1)
     hint = f"set cluster-node-timeout to {1000 * safe_seconds} on all nodes for the restore, "
     hint += f"and back to {current_timeout(owner)} afterward"

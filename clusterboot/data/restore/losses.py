@@ -28,9 +28,10 @@ from clusterboot.data.counts import (
 )
 from clusterboot.data.restore.key_writer import KeyWriter
 from clusterboot.data.restore.memory_guard import full_problem
+from clusterboot.data.restore.target import look_at_target
 from clusterboot.data.router import Router
 from clusterboot.data.session import Session
-from clusterboot.data.shards import look_at_shards, replicas_of, slot_owners
+from clusterboot.data.shards import replicas_of, slot_owners
 from clusterboot.errors import Exit, Kind, NodeFailed, Problem, node_problem, raise_problems, warning
 from clusterboot.wire.ask import Asker
 
@@ -51,7 +52,7 @@ async def confirm_keys(session: Session, writer: KeyWriter, flushes: dict[str, i
     """
     session.activity = "counting the keys"
     before = writer.views
-    after = await look_at_shards(session)
+    after = await look_at_target(session)
     gained_slots = {view.name: view.me.slots - _shard_slots(view, before) for view in slot_owners(after)}
     # Leave out a node that has joined during the restore, because it has no earlier view to compare with.
     new_owners = {name for name, slots in gained_slots.items() if slots and name in before}

@@ -1,6 +1,6 @@
 """An overview of `restore`.
 
-    look     at the target cluster: all slots must be served, none may be moving, and its server versions
+    look     at the target: all slots must be served, none may be moving, and its server versions
              must be able to read the sources' data
     check    the sources: first the file checksums, then the keys. Local servers load the files
     refuse   anything that would stop the restore halfway, before making any change
@@ -32,9 +32,10 @@ from clusterboot.data.restore.key_checks import KeyChecks
 from clusterboot.data.restore.key_writer import KeyWriter
 from clusterboot.data.restore.libraries import plan_libraries
 from clusterboot.data.restore.losses import confirm_keys, with_evictions
+from clusterboot.data.restore.target import look_at_target
 from clusterboot.data.results import OnExisting, RestoreResult
 from clusterboot.data.session import Session
-from clusterboot.data.shards import look_at_shards, refuse_moving_slots, slot_owners
+from clusterboot.data.shards import refuse_moving_slots, slot_owners
 from clusterboot.data.sources.batches import Origin
 from clusterboot.data.sources.live_session import LiveSession
 from clusterboot.data.sources.live_source import live_source
@@ -169,7 +170,7 @@ class Restore:
         """Raise anything that would stop the copy halfway. Closing `stack` stops the local servers."""
         session = self._session
         session.begin_phase("look", count_of(len(session.topology.nodes), "node"), "checking the nodes")
-        views = await look_at_shards(session)
+        views = await look_at_target(session)
         # Check the live sources before the target. If the arguments are wrong, the user should learn that,
         # instead of getting a hint to add --existing.
         sources, origins = await self._live_sources(views)
@@ -177,10 +178,10 @@ class Restore:
         encodings = await read_encodings(session.fleet, slot_owners(views))
         sources += await self._file_sources(views, encodings, stack)
         inventory = await self._check_sources(sources, views, encodings)
-        views = await look_at_shards(session)  # reading the sources may have taken minutes
+        views = await look_at_target(session)  # reading the sources may have taken minutes
         if not inventory.has_ample_memory(views):
             await inventory.measure_skipped_files()
-            views = await look_at_shards(session)
+            views = await look_at_target(session)
         await self._check_target(views)  # again, because the target may have changed since the first check
         raise_problems(inventory.memory_refusals(views))
         functions = await plan_libraries(session, views, inventory.libraries, self._request.existing)

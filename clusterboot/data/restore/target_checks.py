@@ -12,6 +12,7 @@ from clusterboot.base.wording import count_of
 from clusterboot.core.keys.node_keys import select_rejection
 from clusterboot.core.nodes.views import View, Views, to_int
 from clusterboot.core.safety.preflight import describe_databases
+from clusterboot.data.restore.standalone_advice import EXISTING_KEYS_HINT, fenced_target_refusal
 from clusterboot.data.selection import ALL_KEYS, Selection
 from clusterboot.data.shards import replicas_of, slot_owners
 from clusterboot.data.sources.batches import Origin
@@ -52,6 +53,8 @@ def existing_keys_refusals(
     message = f"the target already has {key_count:,} {keys_phrase} {example_node}."
     hint = "check that the target is the right cluster. Then add '--existing keep' to restore only the "
     hint += "keys that it lacks, or '--existing replace' to overwrite keys with the same name"
+    if nonempty[0].is_standalone:
+        hint = EXISTING_KEYS_HINT
     problem = refusal("target-has-keys", message, example_node, hint=hint)
     source_may_have_keys = not source or any(origin.view.key_count for origin in source)
     if source_may_have_keys:
@@ -69,6 +72,9 @@ def existing_keys_refusals(
 
 def unwritable_problems(views: Views) -> Iterator[Problem]:
     """Yield a problem for each primary that rejects writes from clients."""
+    if fenced := fenced_target_refusal(views):
+        yield fenced
+        return
     for view in slot_owners(views):
         accepts_writes = view.state_ok and view.writable and not view.lacks_replicas
         if not accepts_writes:
@@ -117,7 +123,7 @@ async def missing_databases(
 
 
 def database_refusal(
-    source: str, keys: Mapping[int, int], node: str, needed: int, command_with: CommandWith
+    source: str, keys: Mapping[int, int], node: View, needed: int, command_with: CommandWith
 ) -> Problem:
     """Return the refusal for a source with keys in databases that `node` does not have.
 
@@ -125,12 +131,15 @@ def database_refusal(
     """
     key_count = sum(keys.values())
     message = f"{source} has {count_of(key_count, 'key')} in {describe_databases(list(keys))}, "
-    message += f"which {node} does not have."
-    hint = f"all databases fit only in Valkey 9 or later with 'cluster-databases {needed}'. "
+    message += f"which {node.name} does not have."
+    if node.is_standalone:
+        hint = f"restart it with 'databases {needed}'. "
+    else:
+        hint = f"all databases fit only in Valkey 9 or later with 'cluster-databases {needed}'. "
     hint += "Or copy just one into database 0, with '--database 0' or:"
     fullest_database = max(keys, key=lambda database: keys[database])
     line = command_with("--database", str(fullest_database))
-    return refusal("other-databases", message, node, hint=hint, extra_lines=(line,))
+    return refusal("other-databases", message, node.name, hint=hint, extra_lines=(line,))
 
 
 def nothing_selected_refusal(selection: Selection, used: Collection[int]) -> Problem:

@@ -333,7 +333,9 @@ class Scan:
                             next_cursor, *keys = await self._list_keys(source, command)
                         cursor_by_database[database] = next_cursor
                     batch = Batch(scan=self, reader=reader, keys=keys, slots=slots_of(keys))
-                    await self._handle_batch(batch, handle)
+                    async with session.scan_gate.batch():
+                        await reader.connect()  # it may have been idle at the gate
+                        await self._handle_batch(batch, handle)
                     # If the batch had a big value, `_wait_for_turn` has taken the lock again. After an error,
                     # the lock need not be released, because `run_all` cancels the other workers.
                     took_turn_for_big_value = self._big_reader is reader

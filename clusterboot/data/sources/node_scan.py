@@ -100,8 +100,8 @@ class NodeScan(Scan):
             if wanted.database not in self._done_by_database:
                 self._done_by_database[wanted.database] = _DoneKeys(slots=array("H"), hashes=array("q"))
             done = self._done_by_database[wanted.database]
-            done.slots.extend(wanted.slots)
-            done.hashes.extend(map(hash, wanted.keys))
+            done.slots.fromlist(wanted.slots)
+            done.hashes.fromlist(list(map(hash, wanted.keys)))  # faster than `extend`
 
         read_hashes = self._scan_pass.hashes
         if read_hashes:  # slots have moved, so leave out the keys that an earlier scan has read

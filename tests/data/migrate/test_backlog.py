@@ -36,9 +36,9 @@ BIG, HUGE = 2**15, 2**21
 class Stream:
     """A backlog that is fed commands as text, and whose rounds are carried out at once."""
 
-    def __init__(self, **sizes):
+    def __init__(self, max_replayed=1000, **sizes):
         self.backlog, self.offset = (
-            Backlog(TABLE, {f"{{t}}{key}".encode(): size for key, size in sizes.items()}),
+            Backlog(TABLE, {f"{{t}}{key}".encode(): size for key, size in sizes.items()}, max_replayed),
             0,
         )
 
@@ -50,10 +50,12 @@ class Stream:
 
     def round(self, now=0.0, ahead=0, **options):
         """Return the replayed commands, the copied keys, and the keys that are copied for replay."""
-        replays, batches, groups = self.backlog.take(now, **options)
+        replays, batches, group_batches = self.backlog.take(now, **options)
+        groups = [group for batch in group_batches for group in batch]
         for key in (key for keys in (*batches, *groups) for key in keys):
             self.backlog.note_copy(key, 0.3)
-        self.backlog.replayed |= {key: self.offset + 10 * ahead for keys in groups for key in keys}
+        for group in groups:
+            self.backlog.start_replay(group, self.offset + 10 * ahead)
 
         def text(words):
             return b" ".join(words).decode().replace("{t}", "$")
@@ -124,12 +126,51 @@ def test_some_commands_are_replayed_in_another_form(command, replayed):
 
 
 def test_a_key_that_gets_a_plain_copy_is_no_longer_replayed():
-    stream = Stream(q=BIG).add("RPUSH $q 1")
-    stream.backlog.take(0)
-    stream.backlog.copy_again([b"{t}q"])  # while the copy for replay is under way
-    stream.backlog.replayed[b"{t}q"] = stream.offset
-    assert stream.round() == ([], "$q", "")
-    assert stream.add("RPUSH $q 2").round() == ([], "", "$q")
+    stream = Stream(max_replayed=1, q=BIG, r=BIG).add("RPUSH $q 1")
+    stream.round()
+    assert stream.add("RPUSH $r 1").round(now=300) == ([], "$q", "$r")  # an idle key makes room
+    assert stream.add("RPUSH $q 2").round(now=301) == ([], "$q", "")
+
+
+def test_a_busy_key_keeps_its_place_and_a_huge_key_needs_none():
+    stream = Stream(max_replayed=1, q=2 * BIG, r=BIG, h=HUGE)
+    assert stream.add("RPUSH $r 1", "RPUSH $q 1").round() == ([], "$r", "$q")
+    stream.round(now=299)
+    assert stream.add("RPUSH $q 2", "RPUSH $r 2", "RPUSH $h 1").round(now=300) == (["RPUSH $q 2"], "$r", "$h")
+
+
+def test_streams_take_more_of_the_budget():
+    stream = Stream(max_replayed=6, a=BIG, b=BIG).add("XADD $a 1-1 n 1", "XADD $b 1-1 n 1")
+    assert stream.round()[2] == "$a $b"
+    assert stream.add("XADD $a 2-1 n 1", "XADD $b 2-1 n 1").round()[1] == "$a"
+
+
+def test_a_medium_key_is_replayed_once_it_counts_as_big():
+    stream = Stream()
+    stream.backlog.count_as_big(b"{t}q", 2000)
+    assert stream.add("RPUSH $q 1").round() == ([], "", "$q")
+
+
+def test_a_command_that_is_added_while_its_key_waits_for_its_copy_is_not_applied_twice():
+    stream = Stream(q=BIG, r=BIG).add("RPUSH $q 1")
+    stream.round()
+    [[group]] = stream.add("RPOPLPUSH $q $r").backlog.take(0).group_batches
+    stream.add("RPUSH $q 2", "RPUSH $r 2")
+    stream.backlog.start_replay(group, stream.offset)
+    assert stream.add("RPUSH $q 3").round() == (["RPUSH $q 3"], "", "")
+
+
+def test_during_the_copy_no_replay_starts_and_no_change_is_forgotten():
+    stream = Stream(q=BIG, s=BIG, h=HUGE).add("RPUSH $q 1", "SET $s 1", "SET $h 1", "SET a 1")
+    assert sorted(stream.backlog.take_plain_copies()) == [b"a", b"{t}s"]
+    assert stream.add("SET a 2").round() == ([], "a $h", "$q")
+
+
+def test_one_slow_copy_does_not_make_a_key_slow():
+    stream = Stream(h=HUGE).add("SET $h 1")
+    for seconds in (0.01, 0.02, 0.9, 0.8):
+        stream.backlog.note_copy(b"{t}h", seconds)
+    assert stream.backlog.slow_keys() == {b"{t}h": 0.02}
 
 
 def test_a_move_out_of_a_big_list_is_a_pop_and_a_move_into_it_replays_both_lists():
@@ -150,7 +191,7 @@ def test_a_move_out_of_a_big_list_is_a_pop_and_a_move_into_it_replays_both_lists
 
 def test_a_hash_with_field_ttls_is_never_replayed():
     stream = Stream(h=BIG)
-    stream.backlog.cancel_replay([b"{t}h"], permanently=True)
+    stream.backlog.never_replay([b"{t}h"])
     assert stream.add("HSET $h a 1").round() == ([], "$h", "")
 
 
@@ -159,7 +200,7 @@ def test_a_huge_key_that_keeps_being_rewritten_waits_until_it_is_quiet_or_writes
     assert [stream.add("SET $h 1").round(now)[1] for now in range(0, 20, 4)] == ["$h"] * 3 + [""] * 2
     assert stream.backlog.slow_keys() == {b"{t}h": 0.3}
     assert [stream.round(now)[1] for now in (20, 21, 22)] == ["", "$h", ""]
-    assert stream.add("SET $h 1").round(23, paused=True)[1] == "$h"
+    assert stream.add("SET $h 1").round(23, everything=True)[1] == "$h"
 
 
 def test_it_is_ready_once_a_round_fits_in_a_quarter_of_the_pause_and_gives_up_if_rounds_stop_shrinking():

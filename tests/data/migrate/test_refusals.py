@@ -12,7 +12,8 @@ from clusterboot.core.nodes.views import View, Views
 from clusterboot.core.safety.fence import is_fenced
 from clusterboot.data.migrate import refusals as migration
 from clusterboot.data.migrate.successor import successor_problems
-from clusterboot.data.sources.live_source import as_cluster_node
+from clusterboot.data.restore.standalone_advice import unsuitable_server_refusal
+from clusterboot.data.standalone import as_cluster_node
 
 CONFIG = {"min-replicas-to-write": "0", "min-replicas-max-lag": "10"}
 
@@ -117,3 +118,10 @@ def test_only_what_is_worse_on_the_target_is_a_warning():
         "a lacks the user b, which clients are using on the source.",
     ]
     assert not [*successor_problems((node(), {}), [old], "ab")]
+
+
+def test_a_standalone_target_must_be_a_primary_that_uses_only_database_0():
+    assert unsuitable_server_refusal(node()) is None
+    assert unsuitable_server_refusal(node(role="slave")).code == "target-not-writable"
+    assert migration.shared_target_refusal(node({0: 5})) is None
+    assert migration.shared_target_refusal(node({0: 5, 2: 1})).code == "target-has-keys"

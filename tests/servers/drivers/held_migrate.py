@@ -1,13 +1,15 @@
 """Runs clusterboot as if stdin were a terminal, so that a test decides when `migrate` cuts over.
 
 With HOLD=before or HOLD=after, it also waits for a line just before or after the fence, and blocks like a
-suspended process.
+suspended process. LIMITS is a JSON object with new values for constants in `clusterboot.data`.
 """
 
 from __future__ import annotations
 
+import json
 import os
 import sys
+from importlib import import_module
 from types import SimpleNamespace
 
 from clusterboot.__main__ import main
@@ -28,6 +30,16 @@ async def _held_put_up(fence, views):
     _hold("after")
 
 
-if __name__ == "__main__":
-    sys.stdin, Fence.put_up = SimpleNamespace(isatty=lambda: True), _held_put_up
+def run():
+    for path, value in json.loads(os.environ.get("LIMITS", "{}")).items():
+        module_name, _, name = path.rpartition(".")
+        module = import_module(f"clusterboot.data.{module_name}")
+        assert hasattr(module, name), path
+        setattr(module, name, value)
+    sys.stdin = SimpleNamespace(isatty=lambda: True)
+    Fence.put_up = _held_put_up
     main()
+
+
+if __name__ == "__main__":
+    run()

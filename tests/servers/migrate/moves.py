@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import shlex
@@ -15,6 +16,8 @@ from tests.servers.backups import STANDALONE
 from tests.servers.pool import finish, read_until
 
 FENCE = 1_000_000
+# With these limits, an attempt to catch up fails after a second.
+IMPATIENT = {"migrate.cutover_timing._PATIENCE_SECONDS": 1}
 
 
 def server(cluster, *settings, replicas=0, **options):
@@ -30,6 +33,22 @@ def server(cluster, *settings, replicas=0, **options):
     return nodes
 
 
+def as_target(nodes, **keys):
+    """Give a standalone server the topology file that a target needs."""
+    nodes.path = nodes.file(f"{nodes.ports[0]}.yaml", nodes=[nodes.address], **keys)
+    return nodes
+
+
+def hint(outcome):
+    return outcome.json()["errors"][0]["hint"]
+
+
+def calls(nodes, command):
+    """Return how often the first node has run a command."""
+    line = nodes.info(0, "commandstats").get(f"cmdstat_{command}", "calls=0")
+    return int(line.partition(",")[0].removeprefix("calls="))
+
+
 def quorums(nodes):
     """Return each node's min-replicas-to-write."""
     return [int(nodes.ok(index, "CONFIG", "GET", "min-replicas-to-write")[1]) for index in range(nodes.count)]
@@ -43,8 +62,9 @@ def printed(text, start):
 class Move:
     """A migration from `source` to `target`, whose command switches the application."""
 
-    def __init__(self, source, target):
+    def __init__(self, source, target, *flags):
         self.source, self.target = source, target
+        self.flags = flags
         self.switched = source.folder / "switched"
 
     def application(self, **options):
@@ -57,6 +77,7 @@ class Move:
             self.target.path,
             "-o",
             "json",
+            *self.flags,
             *flags,
             "--",
             "touch",
@@ -67,17 +88,22 @@ class Move:
         return run(*self.words("--yes", *flags), timeout=120, **options)
 
     @contextmanager
-    def ready(self, *flags, hold=None):
-        """Yield a run that has compared both sides, and is waiting for `confirm`."""
-        with launch(
-            *self.words(*flags), module="tests.servers.drivers.held_migrate", env={"HOLD": hold}
-        ) as process:
+    def started(self, *flags, hold=None, limits=None, driver="held_migrate"):
+        """Yield a run that takes its answers from stdin."""
+        env = {"HOLD": hold, "LIMITS": json.dumps(limits or {})}
+        with launch(*self.words(*flags), module=f"tests.servers.drivers.{driver}", env=env) as process:
             try:
-                read_until(process, process.stderr, "--undo")
                 yield process
             finally:
                 if process.poll() is None:
                     process.kill()
+
+    @contextmanager
+    def ready(self, *flags, **options):
+        """Yield a run that has compared both sides, and is waiting for `confirm`."""
+        with self.started(*flags, **options) as process:
+            read_until(process, process.stderr, "--undo")
+            yield process
 
     def assert_source_serves(self, outcome):
         assert (outcome.json()["fenced"], outcome.json()["pause_seconds"]) == (False, None), outcome

@@ -6,6 +6,7 @@ import pytest
 
 from tests.clients.load import Data
 from tests.harness.cli import run
+from tests.harness.marked import wait_until
 from tests.harness.resp import Connection, Error
 from tests.servers.backups import cluster as cluster
 from tests.servers.migrate.moves import server
@@ -135,3 +136,19 @@ def test_the_first_differences_are_named_as_text_in_all_databases(cluster):
     assert (outcome.out.count("·"), "1,501 keys differ" in outcome.out) == (10, True), outcome
     assert "1,501 keys differ" in run("compare", source.path, target.path, "-q", exit=6).err
     assert run("compare", target.address, target.path, "-o", "json", exit=3).codes() == ["named-twice"]
+
+
+def test_evictions_are_named_if_they_can_explain_missing_keys(cluster):
+    cache, copy = server(cluster, "--maxmemory-policy", "allkeys-random"), server(cluster)
+    for nodes in (cache, copy):
+        nodes.ok(0, "DEBUG", "POPULATE", 20)
+    cache.ok(0, "DEL", "key:0")
+    assert compare(cache, copy, 6)["warnings"] == []
+    cache.ok(0, "CONFIG", "SET", "maxmemory", 1)
+    wait_until(lambda: cache.ok(0, "DBSIZE") == 0, "the keys are evicted")
+    for sides in ((cache, copy), (copy, cache)):
+        [problem] = compare(*sides, 6)["warnings"]
+        assert (problem["code"], problem["node"]) == ("keys-evicted", cache.address)
+        assert "19 of the 20 keys" in problem["message"]
+    copy.ok(0, "FLUSHALL")
+    assert compare(cache, copy, 0)["warnings"] == []

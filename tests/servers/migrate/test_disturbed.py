@@ -15,12 +15,20 @@ from tests.harness.resp import Connection, call
 from tests.harness.shards import shards
 from tests.harness.threads import repeating
 from tests.servers.backups import cluster as cluster
-from tests.servers.migrate.moves import FENCE, Move, answer, confirm, printed, quorums, server, stopped
+from tests.servers.migrate.moves import (
+    FENCE,
+    IMPATIENT,
+    Move,
+    answer,
+    as_target,
+    confirm,
+    hint,
+    printed,
+    quorums,
+    server,
+    stopped,
+)
 from tests.servers.pool import finish, read_until
-
-
-def hint(outcome):
-    return outcome.json()["errors"][0]["hint"]
 
 
 def start_over(move, outcome):
@@ -29,11 +37,15 @@ def start_over(move, outcome):
     run(words[0], "--yes", *words[1:], timeout=120)
 
 
-@pytest.mark.parametrize("shard_count", [0, 2])
-def test_killed_at_random_moments_the_source_has_every_write(cluster, shard_count):
+@pytest.mark.parametrize(("shard_count", "to_standalone"), [(0, False), (2, False), (2, True)])
+def test_killed_at_random_moments_the_source_has_every_write(cluster, shard_count, to_standalone):
     source = cluster(shard_count).form() if shard_count else server(cluster, replicas=1)
-    move, chance = Move(source, cluster(2).form()), random.Random()
-    application, words = move.application(big=10_000), ("migrate", source.path, move.target.path)
+    if to_standalone:
+        move = Move(source, as_target(server(cluster)), "--to-standalone")
+    else:
+        move = Move(source, cluster(2).form())
+    chance = random.Random()
+    application, words = move.application(big=10_000), ("migrate", source.path, move.target.path, *move.flags)
     with application:
         began = time.monotonic()
         with move.ready("--existing", "discard"):
@@ -225,9 +237,14 @@ def test_a_huge_key_that_keeps_being_rewritten_is_named_and_writes_are_never_pau
         def rewrite():
             client.call_all([("RENAME", "{a}big", "{a}old"), ("RENAME", "{a}old", "{a}big")])
 
-        with repeating(rewrite, lambda: 0.01):
-            outcome = move.run("--max-pause", "0.1", exit=4)
-    assert outcome.codes() == ["key-too-busy"]
+        limits = IMPATIENT | {"migrate.postponing._MAX_MINUTES": 0.05}
+        with (
+            repeating(rewrite, lambda: 0.01),
+            move.started("--yes", "--max-pause", "0.1", limits=limits) as process,
+        ):
+            outcome = finish(process, 120)
+    assert (outcome.exit, outcome.codes()) == (4, ["key-too-busy"])
+    assert "cutover-postponed" in outcome.codes("warnings")
     assert "{a}" in outcome.json()["errors"][0]["message"]
     stats = move.source.info(0, "commandstats")
     assert "cmdstat_client|unpause" not in stats
@@ -241,27 +258,6 @@ def test_a_source_that_is_too_far_away_is_refused_with_a_pause_that_works(cluste
         outcome = move.run("--max-pause", "0.1", "--dry-run", exit=3)
         assert outcome.codes() == ["cannot-follow"]
         move.run(*hint(outcome).split()[-2:])
-
-
-def test_too_many_writes_stop_it_without_a_pause(cluster):
-    move = Move(server(cluster), cluster(1).form())
-    # Few writes, to keys that are slow to copy but too small to be replayed. With a flood of writes, each
-    # round would be longer than the last, by a factor that depends on the machine.
-    move.source.ok(0, "ZADD", "{a}0", *range(2000))
-    for key in range(1, 301):
-        move.source.ok(0, "COPY", "{a}0", f"{{a}}{key}")
-    script = "for key = 1, 300 do redis.call('ZINCRBY', '{a}' .. key, 1, 1) end"
-    with (
-        move.ready("--max-pause", "0.1") as process,
-        Connection(move.source.address) as client,
-        repeating(lambda: client.call("EVAL", script, 0), lambda: 0.03),
-    ):
-        wait_until(lambda: move.target.ok(0, "ZSCORE", "{a}1", 1) != "0", "the writes have begun")
-        outcome = confirm(process)
-    assert (outcome.exit, outcome.codes()) == (4, ["too-many-writes"])
-    assert "clusterboot restore" in hint(outcome)
-    move.assert_source_serves(outcome)
-    assert "cmdstat_client|unpause" not in move.source.info(0, "commandstats")
 
 
 @pytest.mark.parametrize(

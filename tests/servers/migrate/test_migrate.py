@@ -170,7 +170,9 @@ def test_vector_sets_that_nobody_writes_to_are_copied_with_a_warning(cluster):
     for number in range(50):
         move.source.ok(0, "VADD", "vectors", "VALUES", 2, number, 1, f"element {number}")
     move.source.ok(0, "CONFIG", "RESETSTAT")
-    assert move.run().codes("warnings") == ["not-compared"]
+    outcome = move.run()
+    assert outcome.codes("warnings") == ["not-compared"]
+    assert (outcome.json()["compared"], outcome.json()["not_compared"]) == (0, 1)
     assert move.target.ok(0, "VCARD", "vectors") == 50
 
 

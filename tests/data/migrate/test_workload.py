@@ -1,0 +1,36 @@
+"""The write rate that a dry run derives from a source's statistics."""
+
+from __future__ import annotations
+
+import pytest
+
+from clusterboot.data.migrate.workload import Statistics, rate_warnings, write_rate
+from clusterboot.data.migrate.writes import command_table
+from clusterboot.data.results import WriteRate
+
+TABLE = command_table([[b"set", 0, [b"write"], 1, 1, 1], [b"get", 0, [b"readonly"], 1, 1, 1]])
+
+
+@pytest.mark.parametrize(
+    ("backlog", "fields", "rate"),
+    [
+        ("0", {"rdb_changes_since_last_save": "900"}, (50, 4000)),
+        ("1", {"rdb_changes_since_last_save": "900"}, (50, 1000)),
+        ("1", {"rdb_changes_since_last_save": "10", "expired_keys": "4"}, (7, 1000)),
+        ("1", {"rdb_last_save_time": "5"}, (50, 1000)),
+        ("0", {}, (0, 0)),
+    ],
+)
+def test_only_what_would_be_replicated_counts(backlog, fields, rate):
+    before = Statistics({"repl_backlog_active": backlog}, {"set": 20})
+    traffic = {"total_net_input_bytes": "8000", "master_repl_offset": "2000"}
+    after = Statistics(traffic | fields, {"set": 120, "get": 500})
+    assert write_rate(before, after, 2, TABLE) == rate
+
+
+def test_too_many_writes_or_bytes_get_a_warning():
+    rates = [WriteRate(10_000, 10**7), WriteRate(90_000, 10**7), WriteRate(100, 10**8)]
+    assert [problem.message for rate in rates for problem in rate_warnings(rate)] == [
+        "the source gets 90,000 writes a second, and clusterboot may not keep up with more than 20,000.",
+        "the source gets 100 MB of writes a second, and clusterboot may not keep up with more than 20 MB.",
+    ]
