@@ -235,7 +235,8 @@ def test_a_pure_module_touches_nothing_outside() -> None:
     for module, path in ALL:
         if is_pure(module):
             assert [other for other in uses(path) if not is_pure(other)] == [], module
-            assert not {name.partition(".")[0] for name in imported(path)} & WORLD, module
+            names = imported(path) - {"io.BytesIO"}  # which reads only memory
+            assert not {name.partition(".")[0] for name in names} & WORLD, module
             if mentions(path, rf"(?:{'|'.join(SIDE_EFFECTS)})[\s)]*\("):
                 calls = [node for node in expressions(path) if isinstance(node, ast.Call)]
                 assert not {getattr(call.func, "id", "") for call in calls} & SIDE_EFFECTS, module

@@ -89,8 +89,8 @@ def check_restore_order(sources: Sequence[Path], file: Path, flags: str) -> None
 def check_standalone_target(target: Path) -> None:
     """Raise UsageError if the target of --to-standalone is an address."""
     if is_node_address(target):
-        line = f"clusterboot init target.yaml {_quoted(target)}"
-        raise _error(_TARGET_IS_ADDRESS, "write the file, and name it last:", line)
+        lines = ("version: 1", f'nodes: ["{_without_password(target)}"]')
+        raise _error(_TARGET_IS_ADDRESS, "put these lines in target.yaml, and name that file last:", *lines)
 
 
 def _restore_to_address_error(address: Path, swap_target: Path | None, swapped_line: str) -> UsageError:

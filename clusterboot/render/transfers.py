@@ -5,7 +5,7 @@ from __future__ import annotations
 import shlex
 from collections.abc import Iterable
 
-from clusterboot.base.wording import count_of, milliseconds, quoted_key
+from clusterboot.base.wording import count_of, megabytes, milliseconds, quoted_key
 from clusterboot.data.results import BackupResult, CompareResult, MigrateResult, RestoreResult
 from clusterboot.render.page import BAD, DIM, GOOD, HEADING, Page
 from clusterboot.render.words import (
@@ -126,8 +126,8 @@ def migrate(page: Page, result: MigrateResult, source: str, target: str, *, swit
         _add_memory(page, copy)
         if rate := result.write_rate:
             writes = f"{large_count(rate.writes, 'write')} a second"
-            if rate.writes:
-                writes += f" ({format_size(rate.size)}/s)"
+            if rate.size >= 1_000_000:
+                writes += f" ({megabytes(rate.size)}/s)"
             page.line(f"  the source can be followed and fenced; right now, it gets {writes}", hang=4)
         return
     page.line(("● Migrated", _SUCCESS), f" {direction} in {format_seconds(copy.seconds)}: {summary}")

@@ -1,4 +1,4 @@
-"""Parses raw RESP2 that may have nested lists, such as replies or a replication stream's commands."""
+"""Parses raw RESP2 that may have nested lists, such as replies or a replication stream's commands. Pure."""
 
 from __future__ import annotations
 

@@ -241,9 +241,8 @@ class _Run:
     async def confirm_discard(self, discarded: Discarded) -> None:
         """Return if the user agrees to delete the target's keys. Raises Refused."""
         target = words.escape(self._sides[-1].name)
-        question = f"Delete {words.large_count(discarded.deleted, 'key')} that only {target} has"
-        if discarded.overwritten:
-            question += f", and overwrite its other {discarded.overwritten:,}"
+        extra_keys = f"{words.large_count(discarded.deleted, 'key')} that the source lacks"
+        question = f"In {target}, delete {extra_keys}, and overwrite {discarded.overwritten:,}"
         with self._report.paused():
             answer = await _ask(f"{question}? [y/N] ")
         if answer not in ("y", "yes"):

@@ -89,6 +89,7 @@ _INFO_FIELDS = {
     "aof_last_write_status",
     "aof_rewrite_in_progress",
     # Statistics
+    "blocked_clients",
     "instantaneous_ops_per_sec",
     "total_net_repl_input_bytes",
     "sync_full",

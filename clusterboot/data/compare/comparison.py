@@ -12,6 +12,7 @@ from clusterboot.data.compare.sides import Keys, Reader, Readers, Side
 from clusterboot.data.parts import parts_by_size
 from clusterboot.data.results import Difference
 from clusterboot.data.router import Routers
+from clusterboot.data.shards import slot_owners
 from clusterboot.data.sources.batches import Batch, BatchHandler, max_batch_keys
 from clusterboot.events import CopyProgress
 from clusterboot.wire.ask import now
@@ -64,14 +65,18 @@ class Comparison:
             )
             await self._scan(self._target, self._compare_extra_keys)
 
-    async def count_extra_keys(self) -> None:
-        """Count the keys that only the target has."""
+    async def measure_extra_keys(self) -> Counter[str]:
+        """Count the keys that only the target has, and return their bytes of memory by node."""
+        bytes_by_node: Counter[str] = Counter()
 
-        async def count(batch: Batch) -> None:
-            await self._find_extra_keys(batch)
+        async def measure(batch: Batch) -> None:
+            extra = await self._find_extra_keys(batch)
+            sizes = await extra.numbers("MEMORY USAGE")
+            bytes_by_node[batch.origin.view.name] += sum(sizes)
 
         async with self._stack:
-            await self._scan(self._target, count)
+            await self._scan(self._target, measure)
+        return bytes_by_node
 
     async def delete_extra_keys(self) -> None:
         """Delete the keys that only the target has. Unlike `run`, this writes."""
@@ -88,7 +93,8 @@ class Comparison:
 
     async def _scan(self, side: Side, handle: BatchHandler) -> None:
         """Call `handle` for each batch of a side's keys, and report the progress."""
-        expected = sum(view.key_count for view in side.owners)
+        latest = await side.keys.look()  # a migration has changed the target since its first look
+        expected = sum(view.key_count for view in slot_owners(latest))
         listed = 0
         start = now()
         self._compared_bytes = 0

@@ -31,7 +31,7 @@ from clusterboot.data.session import Session, run_all
 from clusterboot.data.shards import replicas_of, slot_owners
 from clusterboot.errors import NodeFailed, OutOfTime, Problem, node_problem, not_ready, raise_problems
 from clusterboot.events import Note
-from clusterboot.wire.ask import finish_tasks, now, poll_while
+from clusterboot.wire.ask import INFO_REPLICATION, ask_all, finish_tasks, now, poll_while
 
 # Fencing and the rest of the cutover may take the max pause plus this many seconds. The limit is short
 # because clients get errors once the fence is up.
@@ -58,8 +58,8 @@ class Cutover:
         self._target = target
         self._commands = commands
         self._fence = fence
-        # A member is never removed from `_latest_source_views`, because a promoted replica is no longer
-        # listed by its old primary and would otherwise be missed.
+        # A standalone server's replica is never removed from these views, because a promoted replica is no
+        # longer listed by its old primary and would otherwise be missed.
         self._latest_source_views = source.views
         self._latest_target_views = target.views
         self._flushes_at_start: dict[str, int] = {}
@@ -90,7 +90,7 @@ class Cutover:
     @property
     def target_keys(self) -> int:
         """How many keys the target had at the last check."""
-        return sum(view.key_count for view in slot_owners(self._latest_target_views))
+        return sum(view.databases.get(0, 0) for view in slot_owners(self._latest_target_views))
 
     async def begin(self) -> None:
         """Record how often the target's primaries have been flushed. Call this before the first write."""
@@ -146,15 +146,11 @@ class Cutover:
     async def _find_absent_members(self) -> list[Problem]:
         """Update the views of both sides, and return a problem for each member that is away."""
         try:
-            sources, source_away = await self._source.keys.members()
-            targets, target_away = await self._target.keys.members()
-            self._latest_source_views = self._latest_source_views.with_views(sources)
-            if self._target.is_cluster:
-                self._latest_target_views = targets
-            else:  # a standalone server stops listing a replica that is down, or that was promoted
-                self._latest_target_views = self._latest_target_views.with_views(targets)
-            problems = [refusals.unreached_problem(problem, is_source=True) for problem in source_away]
-            problems += [refusals.unreached_problem(problem, is_source=False) for problem in target_away]
+            sources, source_away = await self._find_members(self._source, self._latest_source_views)
+            targets, target_away = await self._find_members(self._target, self._latest_target_views)
+            self._latest_source_views = sources
+            self._latest_target_views = targets
+            problems = source_away + target_away
             if not problems:
                 await self._read_members()
         except NodeFailed as failed:
@@ -163,6 +159,31 @@ class Cutover:
         note = f"waiting for {problems[0].node}" if problems else ""  # "" clears the note
         self._session.report(Note(note))
         return problems
+
+    async def _find_members(self, side: Side, known: Views) -> tuple[Views, list[Problem]]:
+        """Return a side's `known` and new members, and a problem for each that is away. Raises NodeFailed."""
+        is_source = side is self._source
+        views, failures = await side.keys.members()
+        forgotten = set()
+        if side.is_cluster:  # a replica that all members have forgotten cannot take over
+            listed_ids = {line.id for line in views.lines}
+            earlier = side.views.with_views(known)
+            forgotten = {
+                name for name, view in earlier.items() if not view.me.slots and view.id not in listed_ids
+            }
+        problems = [
+            refusals.unreached_problem(failure, is_source=is_source)
+            for failure in failures
+            if failure.node not in forgotten
+        ]
+        if not side.is_cluster and not problems:
+            unlisted = known.keys() - views.keys()
+            _, silent = await ask_all(unlisted, lambda name: side.session.fleet.ask(name, INFO_REPLICATION))
+            problems = [
+                refusals.vanished_replica_problem(failure, is_source=is_source) for failure in silent.values()
+            ]
+        remembered = known.only(known.keys() - forgotten)
+        return remembered.with_views(views), problems
 
     async def _find_obstacles(self) -> list[Problem]:
         """Return what prevents a cutover for now. Raises if the copy can no longer be trusted."""

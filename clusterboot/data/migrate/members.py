@@ -113,7 +113,7 @@ async def read_source_nodes(session: LiveSession, views: Views, table: CommandTa
 
 
 async def read_statistics(session: LiveSession, owners: Sequence[View]) -> list[Statistics]:
-    """Return the statistics of the source's primaries. Raises NodeFailed."""
+    """Return the statistics of a side's primaries. Raises NodeFailed."""
 
     async def read(name: str) -> Statistics:
         info, stats = await ask_or_raise(session.fleet, name, ("INFO",), COMMAND_STATS)

@@ -21,12 +21,14 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack, suppress
+from math import inf
 from typing import NamedTuple
 
 from clusterboot.base.causes import Cause
 from clusterboot.base.wording import count_of, quoted_key
 from clusterboot.core.control.grace import on_early_exit
 from clusterboot.core.goal.standalone import command_calls
+from clusterboot.core.nodes.memory import free_memory
 from clusterboot.core.nodes.views import Views
 from clusterboot.core.plan.keepers import serving_nodes
 from clusterboot.core.safety.fence import is_fenced
@@ -123,7 +125,9 @@ class _Migration:
         has_begun = self._restore.writer is not None
         if not has_begun and not copy.dry_run:  # so far, the counts are only a plan
             copy = copy._replace(keys=0, replaced=0, libraries=0)
-        discarded = self._discard.counts if self._discard else Discarded()
+        discarded = Discarded()
+        if self._discard:
+            discarded = self._discard.planned if copy.dry_run else self._discard.done
         if has_begun:
             # The copy also finds the keys that a follower has written first. They were not there before.
             replaced = min(copy.replaced, discarded.overwritten)
@@ -144,13 +148,13 @@ class _Migration:
             commands = await members.read_command_table(request.source, source.views)
             cutover = Cutover(session, source, target, commands, self._fence)
             await self._check(source, target, cutover)
-            checked = await self._restore.check(stack)
+            if request.discard:
+                self._discard = Discard(session, source, target, commands)
+            checked = await self._check_copy(target, stack)
             if target.is_cluster and not source.is_cluster:
                 node = source.owners[0].name
                 calls = statistics[0].calls
                 session.warn(workload.multi_key_warnings(node, calls, commands, has_feed=not request.dry_run))
-            if request.discard:
-                self._discard = Discard(session, source, target)
             if request.dry_run:
                 await self._preview(source, commands)
                 return
@@ -221,6 +225,7 @@ class _Migration:
         if not target.is_cluster:
             raise_problems(map(refusals.shared_target_refusal, target.owners))
         raise_problems([refusals.target_keys_refusal(source.owners, target.owners, discard=request.discard)])
+        raise_problems(map(refusals.waiting_workers_refusal, target.owners))
         if source.is_cluster:
             with request.source.rewording_errors():
                 await refuse_moving_slots(request.source.fleet, source.views)
@@ -244,6 +249,18 @@ class _Migration:
         )
         session.warn(warnings)
 
+    async def _check_copy(self, target: Side, stack: AsyncExitStack) -> Checked:
+        """Run the checks of a restore, which count the memory of discarded keys as free."""
+        discard = self._discard
+        if discard is None:
+            return await self._restore.check(stack)
+        has_maxmemory = any(free_memory(view) < inf for view in target.owners)
+        needs_plan = self._request.dry_run or self._request.attended or has_maxmemory  # it takes a scan
+        freed_bytes = await discard.plan() if needs_plan else {}
+        checked = await self._restore.check(stack, freed_bytes)
+        await discard.refuse_used_target()
+        return checked
+
     async def _preview(self, source: Side, commands: CommandTable) -> None:
         """Find out what a dry run reports beyond its checks."""
         self._session.begin_phase("check", "the source's write rate", "measuring the source's writes")
@@ -251,7 +268,7 @@ class _Migration:
         self._session.warn(workload.rate_warnings(rate))
         self._result = self._result._replace(write_rate=rate)
         if self._discard:
-            await self._discard.preview()
+            await self._discard.refuse_used_target()
 
     async def _attach(
         self, source: Side, target: Side, commands: CommandTable, checked: Checked, stack: AsyncExitStack
@@ -296,6 +313,8 @@ class _Migration:
             if self._discard:
                 await self._discard.delete_extra_keys()
             await self._restore.copy(checked, self._big_keys)
+            if self._discard:
+                await self._discard.warn_of_leftovers(len(checked.inventory.libraries))
         session.begin_phase("follow", "catching up", "catching up with the source")
         await following.catch_up(request.max_pause)  # if that fails, only the cutover has to wait
         session.begin_phase("compare", "all keys, by value", "comparing the keys")

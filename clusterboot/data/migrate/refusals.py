@@ -173,8 +173,17 @@ def unreached_problem(failure: Problem, *, is_source: bool) -> Problem:
     code = "cannot-fence" if is_source else "replica-behind"
     side = "source" if is_source else "target"
     message = f"a replica in the {side} could take over unnoticed: {failure.message}"
-    hint = f"make it reachable from this machine and let it sync, or remove it from the {side}"
+    hint = f"make it reachable with the same login, and let it sync; or remove it from the {side}"
     return refusal(code, message, failure.node, hint=hint)
+
+
+def vanished_replica_problem(failure: Problem, *, is_source: bool) -> Problem:
+    """Like `unreached_problem`, for a replica that its standalone primary no longer lists.
+
+    Nothing shows whether it was removed or promoted, so a run cannot do without it.
+    """
+    hint = "bring it back as a replica at the same address; only a new run can do without it"
+    return unreached_problem(failure, is_source=is_source).with_hint(hint)
 
 
 def still_fenced_warning(failure: Problem) -> Problem:
@@ -227,6 +236,20 @@ def shared_target_refusal(view: View) -> Problem | None:
     return refusal("target-has-keys", message, view.name, hint=hint)
 
 
+def waiting_workers_refusal(view: View) -> Problem | None:
+    """Return a refusal if clients wait on a primary of the target, as they may on the way back.
+
+    The copy would hand them jobs that the source's workers get too.
+    """
+    blocked = to_int(view.info.get("blocked_clients", ""))
+    if not blocked:
+        return None
+    clients_wait = count_of(blocked, "client waits", "clients wait")
+    message = f"{clients_wait} on the target {view.name}, as in BLPOP, so copied jobs could run twice."
+    hint = "stop these workers until the cutover. CLIENT LIST on that node shows them with flags=b"
+    return refusal("target-in-use", message, view.name, hint=hint)
+
+
 def busy_target_refusal(before: Views, after: Views) -> Problem | None:
     """Return a refusal if clients have written to the target between the views `before` and `after`."""
 
@@ -237,13 +260,16 @@ def busy_target_refusal(before: Views, after: Views) -> Problem | None:
         return changes - expired_fields
 
     busy = [name for name, view in after.items() if write_count(view) > write_count(before[name])]
-    if not busy:
-        return None
+    return written_target_refusal(busy[0]) if busy else None
+
+
+def written_target_refusal(name: str) -> Problem:
+    """Return the refusal to discard the keys of a node that clients write to."""
     message = (
-        f"clients are writing to {busy[0]} in the target, and '--existing discard' would delete their keys."
+        f"clients are writing to {name} in the target, and '--existing discard' would delete their keys."
     )
     hint = "check the order of the arguments, and whether the clients have already switched"
-    return refusal("target-has-keys", message, busy[0], hint=hint)
+    return refusal("target-has-keys", message, name, hint=hint)
 
 
 def role_changes(before: Views, after: Views, *, is_source: bool) -> Iterator[Problem]:

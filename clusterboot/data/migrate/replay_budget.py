@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from collections import OrderedDict
 
-# Checking a key and setting its TTL takes about 10 µs, so these keys use less than half of the pause.
-_KEYS_PER_PAUSE_SECOND = 30_000
+# Checking a key and setting its TTL takes up to 25 µs, so these keys leave a third of the pause for the rest.
+_KEYS_PER_PAUSE_SECOND = 25_000
+# This many are replayed whatever their type, and however short the pause is.
 _MIN_KEYS_PER_SHARD = 1000
 # A stream counts as this many keys, because the cutover also copies the read counts of its groups.
-_STREAM_COST = 5
+_STREAM_COST = 8
 # A key makes room for another one only after this long without a write. That costs one more copy of the key,
 # so it must be rare.
 _IDLE_SECONDS = 300.0
@@ -23,7 +24,7 @@ class ReplayBudget:
     """The replayed keys that count toward a `limit`."""
 
     def __init__(self, limit: int) -> None:
-        self.limit = limit
+        self._limit = limit
         self._written_at: OrderedDict[bytes, float] = OrderedDict()  # the longest idle key comes first
         self._streams: set[bytes] = set()
 
@@ -31,7 +32,9 @@ class ReplayBudget:
     def room(self) -> int:
         """How many more keys fit. This is negative if too many keys have turned out to be streams."""
         other_keys = len(self._written_at) - len(self._streams)
-        return self.limit - other_keys - _STREAM_COST * len(self._streams)
+        cost = other_keys + _STREAM_COST * len(self._streams)
+        guaranteed = min(self._limit, _MIN_KEYS_PER_SHARD)
+        return max(self._limit - cost, guaranteed - len(self._written_at))
 
     def add(self, key: bytes, now: float) -> None:
         """Count a key."""

@@ -12,8 +12,8 @@ from clusterboot.data.migrate.writes import CommandTable
 from clusterboot.data.results import WriteRate
 from clusterboot.errors import Problem, warning
 
-# The rates that the benchmarks can follow on two cores.
-_FOLLOWED = WriteRate(writes=20_000, size=20_000_000)
+# Above these rates, a migration on two cores has little time left to copy and compare.
+_FOLLOWED = WriteRate(writes=20_000, size=25_000_000)
 # These pop from the first of several keys that is not empty. The feed shows only a pop from that one key.
 _POPS_FROM_SEVERAL = frozenset(b"BLPOP BRPOP BZPOPMIN BZPOPMAX LMPOP BLMPOP ZMPOP BZMPOP".split())
 # Redis 6.2 describes this command as if it could name several keys.
@@ -28,9 +28,17 @@ class Statistics(NamedTuple):
 
 
 def _table_name(command: str) -> bytes:
-    """Return the name in a `CommandTable` for a name in INFO, such as XGROUP for "xgroup|create"."""
-    name, _, _ = command.partition("|")
-    return name.upper().encode(errors="replace")
+    """Return the name in a `CommandTable` for a name in INFO."""
+    return command.upper().encode(errors="replace")
+
+
+def write_calls(before: Statistics, after: Statistics, table: CommandTable) -> int:
+    """Return how many write commands a node has run between two readings."""
+    total = 0
+    for command, calls in after.calls.items():
+        if _table_name(command) in table.writes:
+            total += max(0, calls - before.calls.get(command, 0))
+    return total
 
 
 def write_rate(before: Statistics, after: Statistics, seconds: float, table: CommandTable) -> WriteRate:
@@ -39,10 +47,7 @@ def write_rate(before: Statistics, after: Statistics, seconds: float, table: Com
     def growth(field: str) -> int:
         return max(0, to_int(after.fields.get(field, "")) - to_int(before.fields.get(field, "")))
 
-    writes = 0
-    for command, calls in after.calls.items():
-        if _table_name(command) in table.writes:
-            writes += max(0, calls - before.calls.get(command, 0))
+    writes = write_calls(before, after, table)
     # A call that changes nothing, such as a pop from an empty queue, is not replicated. The count of changes
     # shows that, unless a save has just reset it.
     if not growth("rdb_last_save_time"):
@@ -61,13 +66,11 @@ def rate_warnings(rate: WriteRate) -> Iterator[Problem]:
     """Yield a warning if the source gets more writes than clusterboot is known to follow."""
     if rate.writes > _FOLLOWED.writes:
         amount = f"{rate.writes:,} writes"
-        limit = f"{_FOLLOWED.writes:,}"
     elif rate.size > _FOLLOWED.size:
         amount = f"{megabytes(rate.size)} of writes"
-        limit = megabytes(_FOLLOWED.size)
     else:
         return
-    message = f"the source gets {amount} a second, and clusterboot may not keep up with more than {limit}."
+    message = f"the source gets {amount} a second, and clusterboot may not keep up."
     hint = "migrate at a quieter time, from an idle machine near the servers"
     yield warning("too-many-writes", message, hint=hint)
 

@@ -54,7 +54,7 @@ class CommandTable(NamedTuple):
 
     `positions` tells, by command name, where a command's keys are. `module_writes` names the write commands
     of modules. `writes` names all write commands, and `multi_key` those commands that can name several keys.
-    `reads` names the commands that never write.
+    `reads` names the commands that never write. These three tell subcommands apart, as in XGROUP|CREATE.
     """
 
     positions: dict[bytes, KeyPositions]
@@ -71,14 +71,15 @@ def command_table(rows: Iterable[Any]) -> CommandTable:
     writes = set()
     reads = set()
     multi_key = set()
-    for name, flags, first, last, step in _with_subcommands(rows):
+    for full_name, flags, first, last, step in _with_subcommands(rows):
+        name, _, _ = full_name.partition(b"|")  # XGROUP|CREATE has the key positions for XGROUP
         movable = b"movablekeys" in flags
         if b"write" in flags:
-            writes.add(name)
+            writes.add(full_name)
         if b"readonly" in flags:
-            reads.add(name)
+            reads.add(full_name)
         if movable or first != last:
-            multi_key.add(name)
+            multi_key.add(full_name)
         # Treat a name with a dot as a module command too. Redis 6.2 does not flag module commands, but nearly
         # all of them are named like JSON.SET.
         if b"module" in flags or b"." in name:
@@ -105,11 +106,10 @@ def command_table(rows: Iterable[Any]) -> CommandTable:
 
 
 def _with_subcommands(rows: Iterable[Any]) -> Iterator[tuple[bytes, list[bytes], int, int, int]]:
-    """Yield each row's name, flags and key positions. XGROUP|CREATE counts as XGROUP."""
+    """Yield each row's name, flags and key positions."""
     for row in rows:
         full_name, _arity, flags, first, last, step, *_ = row
-        name, _, _ = full_name.upper().partition(b"|")
-        yield name, flags, first, last, step
+        yield full_name.upper(), flags, first, last, step
         if len(row) > _SUBCOMMANDS_FIELD:
             yield from _with_subcommands(row[_SUBCOMMANDS_FIELD])
 

@@ -102,6 +102,7 @@ class Inventory:
         self.expired = 0
         self.existing = 0
         self.needed_bytes: Counter[str] = Counter()
+        self.freed_bytes: Counter[str] = Counter()  # by keys that are deleted before the copy
         self.libraries: dict[str, Library] = {}
         self.source_databases: set[int] = set()
         self._sent_bytes: Counter[str] = Counter()  # the RESTORE commands that each primary will get
@@ -376,12 +377,13 @@ class Inventory:
         """Estimate a primary's peak memory use during the restore, in bytes, including a reserve."""
         name = view.name
         used, _ = memory_and_limit(view)
+        staying = max(0, (used or 0) - self.freed_bytes[name])
         key_bytes = _HEADROOM_FACTOR * self.needed_bytes[name]
         backlog = 0
         if memory.has_backlog(view):
             backlog = min(self._sent_bytes[name], backlog_headroom(view))
         second_copy = self.checks.largest_key[name]  # a big key is in memory twice while it arrives
-        return int((used or 0) + key_bytes + backlog + second_copy)
+        return int(staying + key_bytes + backlog + second_copy)
 
     def peak_memory_percent(self, views: Views) -> int | None:
         """Return the highest percentage of maxmemory that any primary reaches, or None if none has one."""
@@ -401,5 +403,7 @@ class Inventory:
                 rounded_up = 1e6 * ceil(peak / 1e6)
                 message = f"{view.name} would exceed its maxmemory of {megabytes(limit)}: it needs about "
                 message += f"{megabytes(rounded_up)} for the restore."
-                hint = "raise maxmemory on it and its replicas, or restore into a cluster with more primaries"
+                hint = "raise maxmemory on it and its replicas"
+                if not view.is_standalone:
+                    hint += ", or restore into a cluster with more primaries"
                 yield refusal("too-little-memory", message, view.name, hint=hint)

@@ -166,8 +166,11 @@ class Restore:
             holders = await confirm_keys(session, writer, flushes)
             await save_target(session, holders)
 
-    async def check(self, stack: AsyncExitStack) -> Checked:
-        """Raise anything that would stop the copy halfway. Closing `stack` stops the local servers."""
+    async def check(self, stack: AsyncExitStack, freed_bytes: Mapping[str, int] | None = None) -> Checked:
+        """Raise anything that would stop the copy halfway. Closing `stack` stops the local servers.
+
+        `freed_bytes` is the memory that the caller will free on each primary before the copy.
+        """
         session = self._session
         session.begin_phase("look", count_of(len(session.topology.nodes), "node"), "checking the nodes")
         views = await look_at_target(session)
@@ -178,6 +181,7 @@ class Restore:
         encodings = await read_encodings(session.fleet, slot_owners(views))
         sources += await self._file_sources(views, encodings, stack)
         inventory = await self._check_sources(sources, views, encodings)
+        inventory.freed_bytes.update(freed_bytes)
         views = await look_at_target(session)  # reading the sources may have taken minutes
         if not inventory.has_ample_memory(views):
             await inventory.measure_skipped_files()

@@ -12,15 +12,15 @@ from clusterboot.topology import Topology
 
 # It never advises '--existing replace'. After a migration, that would keep the keys deleted since.
 EXISTING_KEYS_HINT = (
-    "use an empty server. To go back after a migration, use 'migrate' with '--existing discard' instead, "
-    "because 'restore' would leave keys that were deleted since"
+    "use an empty server, or add '--existing keep' to restore only the keys that it lacks. To go back after "
+    "a migration, use 'migrate --existing discard' instead, which removes deleted keys and fences the source"
 )
 # These replace the hints that name `status`, which would only explain how to turn the server into a cluster.
 _HINT_BY_CODE = {
     "target-not-writable": "check its log for a failed save, and its min-replicas-to-write",
     "replica-behind": "check the replica's log, and keep the source until INFO replication shows it in sync",
 }
-_STOPPED_HINT = "check its log. Before you start it, check whether a replica has newer keys or has taken over"
+_STOPPED_HINT = "check its host and port. If it is down, start it only if no replica has newer keys"
 _OTHER_HINT = "check its log, and INFO replication"
 
 
@@ -63,12 +63,14 @@ def fenced_target_refusal(views: Views) -> Problem | None:
 def unreached_replica_warning(failure: Problem) -> Problem:
     """Return the warning for a replica that cannot be used. `failure` says why not."""
     message = f"a replica of the target is neither checked nor saved: {failure.message}"
-    return warning("replica-behind", message, failure.node, hint=_HINT_BY_CODE["replica-behind"])
+    hint = "keep the source until it is in sync. clusterboot logs in to it as it does to the primary"
+    return warning("replica-behind", message, failure.node, hint=hint)
 
 
 def without_cluster_commands(problem: Problem, topology: Topology) -> Problem:
     """Return the problem without advice to run `status`, or to `call` a replica that the topology lacks."""
-    if problem.source:  # a side's session has already given it the right advice
+    is_about_source = problem.source and problem.node not in topology.names
+    if is_about_source:
         return problem
     if problem.suggests(STATUS):
         if problem.cause in Cause.NOT_LISTENING | Cause.HUNG_UP:

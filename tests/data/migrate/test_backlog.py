@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from clusterboot.data.migrate import replay_budget
 from clusterboot.data.migrate.backlog import Backlog, Obstacle
 from clusterboot.data.migrate.cutover_timing import CatchUp, distance_refusal, slow_round_problem
 from clusterboot.data.migrate.writes import command_table
@@ -139,8 +140,9 @@ def test_a_busy_key_keeps_its_place_and_a_huge_key_needs_none():
     assert stream.add("RPUSH $q 2", "RPUSH $r 2", "RPUSH $h 1").round(now=300) == (["RPUSH $q 2"], "$r", "$h")
 
 
-def test_streams_take_more_of_the_budget():
-    stream = Stream(max_replayed=6, a=BIG, b=BIG).add("XADD $a 1-1 n 1", "XADD $b 1-1 n 1")
+def test_streams_take_more_of_the_budget(monkeypatch):
+    monkeypatch.setattr(replay_budget, "_MIN_KEYS_PER_SHARD", 1)
+    stream = Stream(max_replayed=9, a=BIG, b=BIG).add("XADD $a 1-1 n 1", "XADD $b 1-1 n 1")
     assert stream.round()[2] == "$a $b"
     assert stream.add("XADD $a 2-1 n 1", "XADD $b 2-1 n 1").round()[1] == "$a"
 

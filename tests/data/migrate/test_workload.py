@@ -8,7 +8,13 @@ from clusterboot.data.migrate.workload import Statistics, rate_warnings, write_r
 from clusterboot.data.migrate.writes import command_table
 from clusterboot.data.results import WriteRate
 
-TABLE = command_table([[b"set", 0, [b"write"], 1, 1, 1], [b"get", 0, [b"readonly"], 1, 1, 1]])
+TABLE = command_table(
+    [
+        [b"set", 0, [b"write"], 1, 1, 1],
+        [b"get", 0, [b"readonly"], 1, 1, 1],
+        [b"cluster|flushslot", 0, [b"write"], 0, 0, 0],
+    ]
+)
 
 
 @pytest.mark.parametrize(
@@ -24,13 +30,13 @@ TABLE = command_table([[b"set", 0, [b"write"], 1, 1, 1], [b"get", 0, [b"readonly
 def test_only_what_would_be_replicated_counts(backlog, fields, rate):
     before = Statistics({"repl_backlog_active": backlog}, {"set": 20})
     traffic = {"total_net_input_bytes": "8000", "master_repl_offset": "2000"}
-    after = Statistics(traffic | fields, {"set": 120, "get": 500})
+    after = Statistics(traffic | fields, {"set": 120, "get": 500, "cluster|nodes": 8})
     assert write_rate(before, after, 2, TABLE) == rate
 
 
 def test_too_many_writes_or_bytes_get_a_warning():
     rates = [WriteRate(10_000, 10**7), WriteRate(90_000, 10**7), WriteRate(100, 10**8)]
     assert [problem.message for rate in rates for problem in rate_warnings(rate)] == [
-        "the source gets 90,000 writes a second, and clusterboot may not keep up with more than 20,000.",
-        "the source gets 100 MB of writes a second, and clusterboot may not keep up with more than 20 MB.",
+        "the source gets 90,000 writes a second, and clusterboot may not keep up.",
+        "the source gets 100 MB of writes a second, and clusterboot may not keep up.",
     ]

@@ -17,6 +17,7 @@ from tests.servers.migrate.moves import (
     IMPATIENT,
     Move,
     answer,
+    as_target,
     calls,
     confirm,
     hint,
@@ -31,7 +32,7 @@ LOW_LIMITS = {
     "migrate.following._MAX_WAITING_KEYS": 10,
     "migrate.follower._UNPARSED_BYTES": 0,
     "migrate.replay_budget._KEYS_PER_PAUSE_SECOND": 0,
-    "migrate.replay_budget._MIN_KEYS_PER_SHARD": 7,
+    "migrate.replay_budget._MIN_KEYS_PER_SHARD": 3,
     "migrate.replay_budget._IDLE_SECONDS": 0.1,
 }
 
@@ -145,17 +146,30 @@ def test_with_yes_it_says_how_long_it_tries_and_cuts_over_once_it_can(cluster):
     assert (outcome.exit, move.target.ok(0, "GET", "order")) == (0, "2")
 
 
-def test_a_replica_that_is_down_for_a_while_only_postpones_the_cutover(cluster):
-    move = Move(server(cluster), cluster(2).form(replicas=1))
-    with move.ready(limits={"migrate.cutover._MEMBER_SECONDS": 1}) as process:
-        move.target.servers.kill(1)
+@pytest.mark.parametrize("is_cluster", [True, False])
+@pytest.mark.parametrize("side", ["source", "target"])
+def test_a_replica_that_is_down_postpones_the_cutover_until_its_hint_is_followed(cluster, side, is_cluster):
+    nodes = cluster(2).form(replicas=1) if is_cluster else as_target(server(cluster, replicas=1))
+    if side == "source":
+        move = Move(nodes, as_target(server(cluster)), "--to-standalone")
+    elif is_cluster:
+        move = Move(server(cluster), nodes)
+    else:
+        move = Move(server(cluster), nodes, "--to-standalone")
+    replica_id = nodes.id(1) if is_cluster else None
+    with move.ready(limits={"migrate.cutover._MEMBER_SECONDS": 2}) as process:
+        nodes.servers.kill(1)
         answer(process)
-        assert move.target.addresses[1] in read_until(process, process.stderr, "cutover-postponed")
+        read_until(process, process.stderr, "remove it" if is_cluster else "bring it back")
+        if is_cluster:
+            nodes.ok(0, "CLUSTER", "FORGET", replica_id)
+        else:
+            nodes.servers.restart(1)
+            nodes.ok(1, "REPLICAOF", "127.0.0.1", nodes.ports[0])
+            wait_until(lambda: nodes.info(1, "replication")["master_link_status"] == "up", "in sync")
         move.source.ok(0, "SET", "order", 1)
-        move.target.servers.restart(1)
-        run("status", move.target.path, "--wait", "30")
-        assert confirm(process).exit == 0
-    assert move.target.ok(1, "DBSIZE") == 1
+        outcome = confirm(process)
+    assert (outcome.exit, move.target.ok(0, "GET", "order")) == (0, "1"), outcome
 
 
 def test_a_huge_key_whose_copies_were_slow_for_another_reason_is_timed_again(cluster):

@@ -207,7 +207,7 @@ def test_on_a_terminal_it_shows_the_lag_and_asks(cluster):
     assert re.search(r"Lag [\d.,]+ ms", screen)
     with Connection(move.source.address):
         status, screen = answered(
-            *printed(screen.replace("\r", ""), "migrate"), prompt="Cut over now?", text="y\n"
+            *printed(screen.replace("\r", ""), "migrate"), prompt="and overwrite 1?", text="y\ny\n"
         )
     assert status == 0, screen
     assert "still has 1 connection, from 127.0.0.1" in screen

@@ -28,9 +28,9 @@ def test_discarded_keys_are_counted_and_deleted_only_with_consent(cluster):
     words = ("migrate", source.path, target.path, "--existing", "discard")
     assert "would delete 1,200 keys that the source lacks, and overwrite 50" in run(*words, "--dry-run").out
     assert run(*words, "--dry-run", "-o", "json").json()["deleted"] == 1200
-    status, screen = answered(*words, prompt="Delete 1,200 keys", text="\n")
+    status, screen = answered(*words, prompt="delete 1,200 keys", text="\n")
     assert (status, target.keys(), source.info(0, "stats")["sync_full"]) == (3, 1250, "0"), screen
-    status, screen = answered(*words, prompt="Delete 1,200 keys", text="y\ny\n")
+    status, screen = answered(*words, prompt="delete 1,200 keys", text="y\ny\n")
     assert (status, target.keys()) == (0, 50), screen
     assert "deleted 1,200 keys that the source lacks, and overwrote 50" in screen
 
@@ -77,3 +77,20 @@ def test_a_dry_run_shows_the_write_rate_and_warns_if_it_is_too_high(cluster):
             outcome = move.run("--dry-run", "--max-pause", "10")
     assert outcome.json()["writes_per_second"] > 0
     assert "too-many-writes" in outcome.codes("warnings")
+
+
+def test_keys_that_are_written_while_the_question_waits_are_kept_even_after_a_save(cluster):
+    move = Move(server(cluster), cluster(1).form(), "--existing", "discard")
+    move.source.ok(0, "SET", "order", 1)
+    move.target.ok(0, "SET", "order", 1)
+    with move.started() as process:
+        screen = ""
+        while "[y/N]" not in screen:
+            character = process.stderr.read(1)
+            assert character, screen
+            screen += character
+        move.target.ok(0, "SET", "order", "new")
+        move.target.ok(0, "SAVE")
+        outcome = confirm(process)
+    assert (outcome.exit, outcome.codes()) == (3, ["target-has-keys"])
+    assert move.target.ok(0, "GET", "order") == "new"

@@ -34,25 +34,25 @@ OPTION = "--to-standalone"
 
 @pytest.mark.parametrize(("kind", "disk"), [("redis62", AOF), ("redis810", AOF), ("valkey91", RDB)])
 def test_to_a_cluster_back_and_there_again_nothing_is_lost_and_nothing_returns(cluster, kind, disk):
-    one = as_target(server(cluster, *disk, kind=kind, replicas=1))
-    many = cluster(3, *disk, kind=kind).form()
-    away = Move(one, many, "--existing", "discard")
+    old = as_target(server(cluster, *disk, kind=kind, replicas=1))
+    new = cluster(3, *disk, kind=kind).form()
+    away = Move(old, new, "--existing", "discard")
     application = away.application(big=10_000)
     migrate_under_load(away, application)
 
-    back = Move(many, one, "--existing", "discard", OPTION)
+    back = Move(new, old, "--existing", "discard", OPTION)
     application.turn_around()
     fenced = back.run(exit=3)
     assert (fenced.codes(), fenced.json()["fenced"]) == (["target-not-writable"], False)
     run(*printed(hint(fenced), "migrate"))
-    one.ok(0, "SET", "{g1}deleted since", 1)
+    old.ok(0, "SET", "{g1}deleted since", 1)
     outcome = migrate_under_load(back, application)
     assert outcome.codes("warnings") == []
     assert outcome.json()["deleted"] >= 1
-    assert (quorums(one), quorums(many)) == ([0, 0], [FENCE] * 3)
+    assert (quorums(old), quorums(new)) == ([0, 0], [FENCE] * 3)
 
     application.turn_around()
-    run("migrate", many.path, "--undo")
+    run("migrate", new.path, "--undo")
     migrate_under_load(away, application)
 
 
@@ -68,12 +68,13 @@ def test_after_a_crash_the_server_and_its_replica_have_exactly_the_migrated_keys
     run("compare", move.source.path, move.target.path)
 
 
-def test_an_old_dump_that_the_server_would_load_again_gets_a_warning(cluster):
+def test_an_old_dump_and_old_functions_get_a_warning(cluster):
     move = Move(server(cluster), as_target(server(cluster)), OPTION, "--existing", "discard")
     move.source.ok(0, "SET", "order", 1)
     move.target.ok(0, "SET", "deleted since", 1)
+    move.target.ok(0, "FUNCTION", "LOAD", LIBRARY)
     move.target.ok(0, "BGSAVE")
-    assert move.run().codes("warnings") == ["disk-outdated"]
+    assert move.run().codes("warnings") == ["disk-outdated", "functions-differ"]
 
 
 def test_from_one_redis_to_one_valkey_keys_may_span_slots(cluster, monkeypatch):
@@ -181,3 +182,21 @@ def test_the_hint_for_a_replica_that_cannot_save_reaches_that_replica(cluster):
     line = f"redis-cli -h 127.0.0.1 -p {target.ports[1]} BGSAVE SCHEDULE"
     assert (error["code"], error["commands"][0]) == ("save-failed", line)
     assert line in error["hint"]
+
+
+def test_a_worker_that_still_waits_on_the_old_server_gets_no_job_twice(cluster):
+    move = Move(server(cluster), as_target(server(cluster)), OPTION)
+    move.source.ok(0, "RPUSH", "jobs", "first")
+    with Connection(move.target.address) as worker:
+        worker.send("BLPOP", "jobs", 0)
+        wait_until(lambda: move.target.info(0, "clients")["blocked_clients"] == "1", "it waits")
+        assert move.run(exit=3).codes() == ["target-in-use"]
+    move.run()
+    assert move.target.ok(0, "LRANGE", "jobs", 0, -1) == ["first"]
+
+
+def test_the_memory_of_discarded_keys_counts_as_free(cluster):
+    move = Move(server(cluster), as_target(server(cluster, "--maxmemory", "20mb")), OPTION)
+    move.source.ok(0, "DEBUG", "POPULATE", 12_000, "new", 900)
+    move.target.ok(0, "DEBUG", "POPULATE", 12_000, "old", 900)
+    assert move.run("--existing", "discard").json()["deleted"] == 12_000
