@@ -117,13 +117,14 @@ class Router:
         missing = [reply for reply in replies if not str(reply).startswith("BUSYKEY")]
         return len(missing)
 
-    async def unlink(self, keys: Sequence[bytes]) -> None:
-        """Delete keys. Raises NodeFailed."""
+    async def unlink(self, keys: Sequence[bytes]) -> int:
+        """Delete keys, and return how many of them existed. Raises NodeFailed."""
         slots = slots_of(keys)
         replies = await self.ask("UNLINK", slots, encode_per_key(["UNLINK"], keys))
         if any_rejected(replies):
             for slot, reply in zip(slots, replies, strict=True):
                 raise_errors(self.owners[slot], reply)
+        return replies.count(1)
 
     async def ask_once(
         self,

@@ -37,7 +37,8 @@ class Comparison:
     `compared` is how many of the source's keys were compared, and `skipped` how many the filter left out.
     `counts` has the number of differences of each kind. `named` has the first few differences.
 
-    Of the target's keys, the source lacks `extra_keys`, and also has `shared_keys`.
+    Of the target's keys, the source lacks `extra_keys`, and also has `shared_keys`. SCAN repeats keys
+    while a server's table shrinks, so `deleted_keys` has a count of its own.
     """
 
     def __init__(self, source: Side, target: Side, only_stable: Filter = _keep_all) -> None:
@@ -50,6 +51,7 @@ class Comparison:
         self.skipped = 0
         self.extra_keys = 0
         self.shared_keys = 0
+        self.deleted_keys = 0
         self._compared_bytes = 0
         self.counts: Counter[str] = Counter()
         self.named: list[Difference] = []
@@ -86,7 +88,8 @@ class Comparison:
         async def delete(batch: Batch) -> None:
             extra = await self._find_extra_keys(batch)
             target = routers.for_worker(batch.reader.stack, batch.database)
-            await target.unlink(extra.keys)
+            deleted = await target.unlink(extra.keys)
+            self.deleted_keys += deleted
 
         async with self._stack:
             await self._scan(self._target, delete)

@@ -77,7 +77,10 @@ class Discard:
         try:
             await comparison.delete_extra_keys()
         finally:
-            self.done = Discarded(deleted=comparison.extra_keys, overwritten=comparison.shared_keys)
+            # The scan may also list keys that a follower has just written, and may list a key twice.
+            old_keys = sum(view.key_count for view in self._target.owners)
+            deleted = min(comparison.deleted_keys, old_keys)
+            self.done = Discarded(deleted, overwritten=min(comparison.shared_keys, old_keys - deleted))
 
     async def warn_of_leftovers(self, copied_libraries: int) -> None:
         """After the copy, warn about old files and functions, which are not discarded."""
