@@ -1,6 +1,6 @@
 """Run the benchmarks, print tables, and write JSON and a chart.
 
-    python -m benchmarks                                   everything: about two hours
+    python -m benchmarks                                   everything: two to three hours
     python -m benchmarks --sizes 6,30 --runs 1 forming     a quick run
     python -m benchmarks cost                              without real servers
 

@@ -21,7 +21,7 @@ import pytest
 import yaml
 from typer.main import get_command
 
-from benchmarks import chart, copying, importing, millions
+from benchmarks import chart, copying, following, importing, millions, production
 from clusterboot.cli.app import app
 from clusterboot.pytest_plugin import _OPTIONS
 from clusterboot.topology import load
@@ -158,6 +158,15 @@ def test_the_speed_of_a_restore_is_that_of_the_benchmark() -> None:
 def test_the_speed_of_a_migration_is_that_of_the_benchmark() -> None:
     for row in json.loads((ROOT / "benchmarks/results/migrating.json").read_text())["migrating"]:
         assert f"| {row['rate']:,} | {row['compared']:,} | {row['wait']} |" in PAGES["compare"]
+
+
+def test_the_figures_for_big_migrations_are_those_of_the_benchmarks() -> None:
+    timed = json.loads((ROOT / "benchmarks/results/production.json").read_text())["production"]
+    followed = json.loads((ROOT / "benchmarks/results/following.json").read_text())["following"]
+    rows = list(production.rows(production.Timed(**run) for run in timed))
+    rows += following.rows(following.Followed(**run) for run in followed)
+    for figures in rows:
+        assert " | ".join(map(str, figures)) in PAGES["compare"]
 
 
 def test_the_speed_of_a_live_copy_is_that_of_the_benchmark() -> None:
