@@ -182,14 +182,14 @@ class RedisCluster:
 
         Paused nodes are left out because a new client would hang on them.
         """
-        from clusterboot.local.own_servers import own_servers
+        from clusterboot.local.own_servers import own_servers, running_names
 
         if not self._is_throwaway:  # the state of its servers is unknown
             return list(self._topology.names)
         file = self.topology
         with hints_for(file):
             servers = own_servers(file, self._topology, self._credentials)
-        return [name for name, server in servers.items() if server.state == "running"]
+        return running_names(servers)
 
     def _tls_options(self, tls: Tls, address: str, options: Mapping[str, Any]) -> dict[str, Any]:
         from clusterboot.wire.tls import tls_context

@@ -11,7 +11,7 @@ import os
 import subprocess
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import cached_property
 from pathlib import Path
@@ -63,8 +63,13 @@ class OwnServer(ABC):
         self._password = password
         self._log_offset = 0
 
+    @property
     @abstractmethod
-    def find_process(self) -> process.Process | None:
+    def pid(self) -> int | None:
+        """The PID of its latest process, which may have exited."""
+
+    @abstractmethod
+    def _find_process(self, snapshot: process.Snapshot) -> process.Process | None:
         """Return its latest process, which may have exited."""
 
     @abstractmethod
@@ -106,15 +111,20 @@ class OwnServer(ABC):
     @property
     def state(self) -> State:
         """The state of the server's process. It is accurate even if a test has sent its own signals."""
-        current = self.find_process()
-        if current is None or not process.is_running(current):
+        return self.state_in(_snapshot_of([self]))
+
+    def state_in(self, snapshot: process.Snapshot) -> State:
+        """Return its state in a snapshot that includes its `pid`."""
+        current = self._find_process(snapshot)
+        if current is None or not snapshot.is_running(current):
             return "stopped"
-        return "paused" if process.is_paused(current) else "running"
+        return "paused" if snapshot.is_paused(current) else "running"
 
     def signal(self, signum: int) -> None:
         """Send it a signal, unless it has exited."""
-        current = self.find_process()
-        if current is not None and process.is_running(current):
+        snapshot = _snapshot_of([self])
+        current = self._find_process(snapshot)
+        if current is not None and snapshot.is_running(current):
             process.send_signal(current, signum)
 
     @property
@@ -213,24 +223,25 @@ class OwnServer(ABC):
 class _GuardedServer(OwnServer):
     """A server of a throwaway cluster."""
 
-    def find_process(self) -> process.Process | None:
+    @property
+    def pid(self) -> int | None:
         verb, pid = guardian.read_state(str(self.directory))
-        return process.identify(pid, self.directory) if verb == "started" else None
+        return pid if verb == "started" else None
+
+    def _find_process(self, snapshot: process.Snapshot) -> process.Process | None:
+        pid = self.pid
+        return None if pid is None else snapshot.identify(pid, self.directory)
 
     def _launch(self) -> None:
         # Wait until the guardian has noticed the exit of the previous process. Before that, the guardian
         # would ignore the request to start the server.
         deadline = time.monotonic() + _WAIT_SECONDS
-        while self._is_listed_as_started() and time.monotonic() < deadline:
+        while self.pid is not None and time.monotonic() < deadline:
             time.sleep(_POLL_SECONDS)
         with _open_requests(self.directory.parent) as requests:
             # Remove the old state, or `_exit_status` would take the previous exit for that of the new server.
             (self.directory / guardian.STATE).unlink(missing_ok=True)
             os.write(requests, f"start {self._node.port}\n".encode())
-
-    def _is_listed_as_started(self) -> bool:
-        verb, _ = guardian.read_state(str(self.directory))
-        return verb == "started"
 
     def _exit_status(self) -> int | None:
         verb, status = guardian.read_state(str(self.directory))
@@ -251,7 +262,11 @@ class _SpawnedServer(OwnServer):
         self._server_command = command
         self._child: subprocess.Popen[bytes] | None = None
 
-    def find_process(self) -> process.Process | None:
+    @property
+    def pid(self) -> int | None:
+        return self._recorded.process.pid if self._recorded.process else None
+
+    def _find_process(self, snapshot: process.Snapshot) -> process.Process | None:
         return self._recorded.process
 
     @property
@@ -280,6 +295,22 @@ class _SpawnedServer(OwnServer):
 
     def _exit_status(self) -> int | None:
         return self._child.poll() if self._child else None
+
+
+def server_states(servers: Mapping[str, OwnServer]) -> dict[str, State]:
+    """Return the state of each server by name. On macOS, this is much faster than asking each server."""
+    snapshot = _snapshot_of(servers.values())
+    return {name: server.state_in(snapshot) for name, server in servers.items()}
+
+
+def running_names(servers: Mapping[str, OwnServer]) -> list[str]:
+    """Return the names of the servers that are neither stopped nor paused."""
+    return [name for name, state in server_states(servers).items() if state == "running"]
+
+
+def _snapshot_of(servers: Iterable[OwnServer]) -> process.Snapshot:
+    pids = [server.pid for server in servers]
+    return process.Snapshot([pid for pid in pids if pid is not None])
 
 
 def own_servers(

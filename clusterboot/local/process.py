@@ -19,6 +19,8 @@ from typing import NamedTuple
 
 from clusterboot.base.signals import STOP_SIGNALS
 
+# Other systems, such as macOS, have no /proc, and other rules for sharing a port.
+IS_LINUX = sys.platform == "linux"
 _POLL_SECONDS = 0.01
 # Seconds that processes get to exit after SIGTERM, and again after SIGKILL.
 _GRACE_SECONDS = 3.0
@@ -65,27 +67,53 @@ def defer_signals() -> Iterator[None]:
             signal.raise_signal(received)
 
 
-def identify(pid: int, directory: Path) -> Process | None:
-    """Return the process with this PID, or None if it is gone or a zombie.
+class _Status(NamedTuple):
+    start_time: str
+    is_paused: bool
 
-    `directory` is the working directory that the process should have, which `is_running` checks later.
-    """
-    start_time = _start_time_linux(pid) if sys.platform == "linux" else _start_time_ps(pid)
-    if start_time is None:
-        return None
-    return Process(pid=pid, start_time=start_time, boot_id=boot_id(), directory=directory)
+
+class Snapshot:
+    """The status of several processes, read together. Without /proc, every snapshot has to start ps."""
+
+    def __init__(self, pids: Collection[int]) -> None:
+        self._statuses = _read_proc(pids) if IS_LINUX else _read_ps(pids)
+
+    def identify(self, pid: int, directory: Path) -> Process | None:
+        """Return the process with this PID, or None if it is gone or a zombie.
+
+        `directory` is the working directory that the process should have, which `is_running` checks later.
+        """
+        status = self._statuses.get(pid)
+        if status is None:
+            return None
+        return Process(pid=pid, start_time=status.start_time, boot_id=boot_id(), directory=directory)
+
+    def is_running(self, process: Process) -> bool:
+        """Return whether this exact process is running. On Linux, this also checks its working directory.
+
+        Without the working directory, an unrelated process could match. Containers that share a state
+        directory can have the same boot ID, while each container assigns its own PIDs.
+        """
+        if self.identify(process.pid, process.directory) != process:
+            return False
+        return not IS_LINUX or _is_in_its_directory(process)
+
+    def is_paused(self, process: Process) -> bool:
+        """Return whether a signal such as SIGSTOP has paused a running process."""
+        return self._statuses[process.pid].is_paused
+
+
+def identify(pid: int, directory: Path) -> Process | None:
+    """Like `Snapshot.identify`, for a single process."""
+    return Snapshot([pid]).identify(pid, directory)
 
 
 def is_running(process: Process) -> bool:
-    """Return whether this exact process is still running. On Linux, this also checks its working directory.
+    """Like `Snapshot.is_running`, for a single process."""
+    return Snapshot([process.pid]).is_running(process)
 
-    Without the working directory, an unrelated process could match. Containers that share a state directory
-    can have the same boot ID, while each container assigns its own PIDs.
-    """
-    if not _exists(process):
-        return False
-    if sys.platform != "linux":
-        return True
+
+def _is_in_its_directory(process: Process) -> bool:
     cwd = Path(f"/proc/{process.pid}/cwd")
     try:
         return cwd.samefile(process.directory)
@@ -100,16 +128,6 @@ def is_running(process: Process) -> bool:
 def _exists(process: Process) -> bool:
     """Return whether its PID still belongs to a process with the same start time and boot ID."""
     return identify(process.pid, process.directory) == process
-
-
-def is_paused(process: Process) -> bool:
-    """Return whether a signal such as SIGSTOP has paused a process."""
-    if sys.platform != "linux":
-        state = _command_output("ps", "-o", "state=", "-p", str(process.pid))
-        return state.startswith("T")
-    with contextlib.suppress(OSError):
-        return _stat_fields(process.pid)[_STATE_INDEX] == "T"
-    return False
 
 
 def send_signal(process: Process, signum: int) -> None:
@@ -148,25 +166,28 @@ def _wait_for_exit(running: list[Process]) -> list[Process]:
 @functools.cache
 def boot_id() -> str:
     """Return the ID of this machine's current boot, or "" if the system does not tell."""
-    if sys.platform != "linux":
+    if not IS_LINUX:
         return _command_output("sysctl", "-n", "kern.bootsessionuuid")
     with contextlib.suppress(OSError):
         return Path("/proc/sys/kernel/random/boot_id").read_text().strip()
     return ""
 
 
-def _start_time_linux(pid: int) -> str | None:
-    """Return a process's start time in clock ticks since boot, or None if it has exited."""
-    with contextlib.suppress(FileNotFoundError, ProcessLookupError, PermissionError):
-        fields = _stat_fields(pid)
+def _read_proc(pids: Collection[int]) -> dict[int, _Status]:
+    """Return the processes that have not exited. Their start time is in clock ticks since boot."""
+    statuses = {}
+    for pid in pids:
+        try:
+            fields = _stat_fields(pid)
+        except (FileNotFoundError, ProcessLookupError, PermissionError):
+            continue
         # A process counts as exited only after its last thread, because its ports stay open until then. The
         # state does not show this, since it describes only the main thread.
-        thread_count = int(fields[_THREADS_INDEX])
-        is_zombie_or_dead = fields[_STATE_INDEX] in ("Z", "X")
-        if is_zombie_or_dead and thread_count <= 1:
-            return None
-        return fields[_START_TIME_INDEX]
-    return None
+        state = fields[_STATE_INDEX]
+        has_exited = state in ("Z", "X") and int(fields[_THREADS_INDEX]) <= 1
+        if not has_exited:
+            statuses[pid] = _Status(fields[_START_TIME_INDEX], is_paused=state == "T")
+    return statuses
 
 
 def _stat_fields(pid: int) -> list[str]:
@@ -177,13 +198,19 @@ def _stat_fields(pid: int) -> list[str]:
     return after_command.split()
 
 
-def _start_time_ps(pid: int) -> str | None:
-    """Return a process's start time as ps prints it, to the second."""
-    output = _command_output("ps", "-o", "state=,lstart=", "-p", str(pid))
-    state, _, start_time = output.partition(" ")
-    if not start_time or state.startswith("Z"):
-        return None
-    return start_time.strip()
+def _read_ps(pids: Collection[int]) -> dict[int, _Status]:
+    """Return the processes that have not exited. Their start time is as ps prints it, to the second."""
+    if not pids:
+        return {}
+    # Give each column its own option, because BSD's ps may take all the text after "=" for a heading.
+    columns = ("-o", "pid=", "-o", "state=", "-o", "lstart=")
+    output = _command_output("ps", *columns, "-p", ",".join(map(str, pids)))
+    statuses = {}
+    for line in output.splitlines():
+        pid, state, *start_time = line.strip().split(maxsplit=2)
+        if start_time and not state.startswith("Z"):
+            statuses[int(pid)] = _Status(start_time[0], is_paused=state.startswith("T"))
+    return statuses
 
 
 def _command_output(*command: str) -> str:

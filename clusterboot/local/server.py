@@ -18,6 +18,7 @@ from clusterboot.base.addresses import BUS_OFFSET, Endpoint
 from clusterboot.base.passwords import mask_password, may_be_secret
 from clusterboot.base.wording import os_error_text
 from clusterboot.errors import Exit, Kind, NodeFailed, Problem, node_problem, raise_problems
+from clusterboot.local import process
 from clusterboot.local.binary import Binary
 from clusterboot.local.settings import Setting, merge_settings, unquote
 
@@ -248,7 +249,7 @@ def check_ports(servers: Sequence[Server]) -> None:
 
 
 def bind_error(host: str, port: int) -> OSError | None:
-    """Return the error that a server would get if it bound this port now, or None if it would succeed."""
+    """Return why a server cannot have this port now, or None if it can."""
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     with socket.socket(family) as probe:
         # Servers set this too, so that they can use a port that has connections in TIME-WAIT.
@@ -257,6 +258,11 @@ def bind_error(host: str, port: int) -> OSError | None:
             probe.bind((host, port))
         except OSError as error:
             return error
+    # On macOS, that option also allows a bind next to a listener on all addresses, such as a port that Docker
+    # has published. The server would then take away that listener's local clients.
+    if not process.IS_LINUX:
+        with suppress(OSError), socket.create_connection((host, port), timeout=1.0):
+            return OSError(errno.EADDRINUSE, os.strerror(errno.EADDRINUSE))
     return None
 
 

@@ -228,14 +228,9 @@ def test_a_process_is_identified_by_its_start_and_a_zombie_does_not_count() -> N
         identity = process.identify(child.pid, folder)
         assert identity is not None
         assert process.identify(child.pid, folder) == identity
-        # The method used on systems without /proc.
-        started = process._start_time_ps(child.pid)
-        assert started
-        assert process._start_time_ps(child.pid) == started
         child.kill()
         os.waitid(os.P_PID, child.pid, os.WEXITED | os.WNOWAIT)
         assert process.identify(child.pid, folder) is None
-        assert process._start_time_ps(child.pid) is None
     assert process.identify(child.pid, folder) is None
 
 

@@ -18,7 +18,7 @@ from clusterboot.core.nodes.views import Peer, Views
 from clusterboot.core.observe.look import Look, look_with
 from clusterboot.core.observe.survey import survey
 from clusterboot.errors import NodeFailed, Problem, Refused, usage_error
-from clusterboot.local.own_servers import OwnServer
+from clusterboot.local.own_servers import OwnServer, server_states
 from clusterboot.resize.moves.claims import send_meet
 from clusterboot.testing.faults import shards
 from clusterboot.topology import Topology
@@ -60,7 +60,7 @@ class LocalCluster:
 
     def names_in(self, *states: str) -> list[str]:
         """Return the names of the servers that are in one of these states."""
-        return [name for name, server in self.servers.items() if server.state in states]
+        return [name for name, state in server_states(self.servers).items() if state in states]
 
     def saved_line(self, name: str) -> Peer | None:
         """Return a server's own line in its nodes.conf. The line shows the last role of a stopped server."""

@@ -28,7 +28,7 @@ from clusterboot.errors import (
     not_ready,
     raise_problems,
 )
-from clusterboot.local.own_servers import FaultLock, OwnServer, own_servers
+from clusterboot.local.own_servers import FaultLock, OwnServer, own_servers, server_states
 from clusterboot.testing.faults import outages, roles, slots
 from clusterboot.testing.faults.cluster import LocalCluster
 from clusterboot.topology import Credential, Topology
@@ -65,11 +65,12 @@ async def _heal(cluster: LocalCluster, _: Fault, deadline: Deadline) -> None:
     """Bring back every server, close all open slots, and return once the cluster is Ready."""
     fleet = cluster.fleet
     servers = cluster.servers
-    paused = [servers[name] for name in cluster.names_in("paused")]
-    stopped = [servers[name] for name in cluster.names_in("stopped")]
+    states = server_states(servers)
+    paused = [servers[name] for name in servers if states[name] == "paused"]
+    stopped = [servers[name] for name in servers if states[name] == "stopped"]
     for server in stopped:
         server.check_ports()
-    look = await cluster.look()
+    look = await cluster.look([name for name in servers if states[name] == "running"])
     for name, problem in look.away.items():
         if problem.cause is Cause.BUSY:
             await fleet.ask(name, ("SCRIPT", "KILL"), ("FUNCTION", "KILL"))
