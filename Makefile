@@ -6,7 +6,8 @@
 # make clients changes clusters while ioredis, node-redis and GLIDE use them. It needs Node.js and npm.
 # The rest: make redis-py (the client with the oldest redis-py), make containers (Docker Compose and the image),
 # make soak (the long tests, more kinds of servers, and make mutants), make bench (the benchmarks), make pictures
-# (for the docs), make package (the package, and every way to install it), make format, make clean.
+# (for the docs), make package (the package, and every way to install it), make workflows (actionlint, which
+# needs micromamba), make format, make clean.
 
 PYTHON ?= python3
 VENV := .venv
@@ -24,7 +25,7 @@ OLDEST_REDIS_PY := 6.2
 unexport PYTHONDONTWRITEBYTECODE
 
 .PHONY: demo test fast-tests test-slow test-all test-turn check redis-py clients containers soak mutants bench
-.PHONY: pictures package format schema clean
+.PHONY: pictures package workflows format schema clean
 
 demo: $(VENV)/.installed
 	@sh examples/demo.sh $(BIN)/clusterboot topologies/local.yaml
@@ -86,6 +87,9 @@ package: $(VENV)/.packaging
 	$(BIN)/python -m twine check --strict dist/*
 	$(PYTEST) -n $(WORKERS) tests/package/checks.py
 
+workflows: $(VENV)/.actionlint
+	$(VENV)/actionlint/bin/actionlint .github/workflows/*.yml
+
 format: $(VENV)/.developing
 	$(BIN)/ruff check --fix
 	$(BIN)/ruff format
@@ -146,4 +150,8 @@ $(VENV)/.packaging: $(VENV)/.developing pyproject.toml
 
 $(VENV)/.mutating: $(VENV)/.developing pyproject.toml
 	$(BIN)/python -m pip install --quiet --group mutants
+	@touch $@
+
+$(VENV)/.actionlint: $(VENV)/.pip
+	micromamba create --yes --quiet --prefix $(CURDIR)/$(VENV)/actionlint --override-channels --channel conda-forge actionlint
 	@touch $@
