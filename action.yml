@@ -29,6 +29,21 @@ inputs:
   auth:
     description: Require a random password. Not used with a topology.
     default: "false"
+  password-env:
+    description: Require the password in the environment variable of this name. Not used with a topology.
+    default: ""
+  password-file:
+    description: Require the password in this file. Not used with a topology.
+    default: ""
+  tls-ca:
+    description: Use TLS, with the CA in this file. Needs tls-cert and tls-key. Not used with a topology.
+    default: ""
+  tls-cert:
+    description: The file of the servers' certificate, from that CA. Not used with a topology.
+    default: ""
+  tls-key:
+    description: The file of that certificate's key. Not used with a topology.
+    default: ""
   version:
     description: The clusterboot release to install by its tag, such as 0.1.0. Defaults to the action's version.
     default: ""
@@ -38,22 +53,22 @@ outputs:
     description: All nodes as host:port, separated by commas.
     value: ${{ steps.up.outputs.nodes }}
   url:
-    description: The URL of one primary, as redis://host:port or rediss://host:port. With auth, it has the password.
+    description: The URL of one primary, as redis://host:port or rediss://host:port. It has the password, if any.
     value: ${{ steps.up.outputs.url }}
   topology:
     description: The topology file, for 'clusterboot fault' and the other commands.
     value: ${{ steps.up.outputs.topology }}
   password:
-    description: With auth, the password.
+    description: The password, if any.
     value: ${{ steps.up.outputs.password }}
   tls-ca:
-    description: With tls, the file of the CA that signed the servers' certificate.
+    description: With TLS, the file of the CA that signed the servers' certificate.
     value: ${{ steps.up.outputs.tls-ca }}
   tls-cert:
-    description: With tls, the file of a client certificate.
+    description: With TLS, the file of a client certificate.
     value: ${{ steps.up.outputs.tls-cert }}
   tls-key:
-    description: With tls, the file of that certificate's key.
+    description: With TLS, the file of that certificate's key.
     value: ${{ steps.up.outputs.tls-key }}
 
 runs:
@@ -98,8 +113,14 @@ runs:
         CONFIG: ${{ inputs.config }}
         TLS: ${{ inputs.tls }}
         AUTH: ${{ inputs.auth }}
+        PASSWORD_ENV: ${{ inputs.password-env }}
+        PASSWORD_FILE: ${{ inputs.password-file }}
+        TLS_CA: ${{ inputs.tls-ca }}
+        TLS_CERT: ${{ inputs.tls-cert }}
+        TLS_KEY: ${{ inputs.tls-key }}
+        SOURCE: ${{ github.action_path }}
       run: |
-        start=() password=
+        start=() private= login=
         [[ ${TLS:=false},${AUTH:=false} =~ ^(true|false),(true|false)$ ]] || {
           echo "::error::tls and auth are true or false"
           exit 2
@@ -113,40 +134,13 @@ runs:
           done
           private=$RUNNER_TEMP/clusterboot/ci-$PORT
           TOPOLOGY=$private.yaml
+          rm -rf "$private"
           mkdir -p "$private"
           chmod 700 "$private"
-          python3 -I -c '
-        import json, os, sys
-        env, config = os.environ, {}
-        first, replicas = int(env["PORT"]), int(env["REPLICAS"])
-        for line in filter(str.strip, env["CONFIG"].splitlines()):
-            name, equals, value = map(str.strip, line.partition("="))
-            if not equals:
-                print("::error::each line of config is NAME=VALUE, such as maxmemory=64mb")
-                sys.exit(2)
-            repeats = (name := name.lower()) in ("loadmodule", "rename-command", "user")
-            if name == "loadmodule" and os.path.isfile(value.partition(" ")[0]):
-                value = os.path.join(os.getcwd(), value)
-            config[name] = [*config.get(name, ()), value] if repeats else value
-        last = first + int(env["PRIMARIES"]) * (1 + replicas) - 1
-        name = "ci-" + env["PORT"]
-        topology = {"version": 1, "name": name, "nodes": [f"127.0.0.1:{first}-{last}"], "replicas": replicas}
-        topology["servers"] = {"config": config} | ({"command": env["SERVER"]} if env["SERVER"] else {})
-        if env["TLS"] == "true":  # up --spawn creates these files
-            topology["tls"] = {part: f"{name}/{part}.pem" for part in ("ca", "cert", "key")}
-        if env["AUTH"] == "true":
-            topology["auth"] = {"password_file": f"{name}/password"}
-        with open(sys.argv[1], "w", encoding="utf-8") as file:
-            json.dump(topology, file, indent=1, ensure_ascii=False)
-        ' "$TOPOLOGY"
+          PYTHONPATH=$SOURCE python3 -PSB -m clusterboot.api.action "$private"
+          login=$(< "$private/login")
           # Stop servers left by an earlier job on this runner. Never reuse other servers: the tests may flush them.
           clusterboot down --quiet "$TOPOLOGY"
-          rm -f "$private"/{ca.pem,cert.pem,key.pem,password}
-          if [[ $AUTH == true ]]; then
-            password=$(python3 -I -c 'import secrets; print(secrets.token_hex(16))')
-            echo "::add-mask::$password"
-            (umask 077 && echo "$password" > "$private/password")
-          fi
           # Two jobs that start together would both find the ports free and share a cluster. To prevent that, each
           # job holds the bus ports on UDP, which no server uses, until 'up' exits.
           start=(python3 -I -c '
@@ -170,7 +164,7 @@ runs:
         elif [[ -n $SERVER ]]; then
           echo "::error::name the server in the topology: servers: {command: …}"
           exit 2
-        elif [[ -n $CONFIG || $TLS == true || $AUTH == true ]]; then
+        elif [[ -n $CONFIG$PASSWORD_ENV$PASSWORD_FILE$TLS_CA$TLS_CERT$TLS_KEY || $TLS == true || $AUTH == true ]]; then
           echo "::error::with a topology, set servers.config, tls and auth in that file"
           exit 2
         fi
@@ -178,7 +172,7 @@ runs:
         # The script for redis-cli shows whether a topology, including the user's own, has TLS.
         scheme=redis
         if [[ $(clusterboot plan --format commands "$TOPOLOGY") == *' --tls'* ]]; then scheme=rediss; fi
-        clusterboot status -o json "$TOPOLOGY" | START="$scheme://${password:+default:$password@}" python3 -I -c '
+        clusterboot status -o json "$TOPOLOGY" | START="$scheme://$login" python3 -I -c '
         import json, os, sys
         nodes = json.load(sys.stdin)["nodes"]
         first = next((node for node in nodes if node["role"] == "primary"), nodes[0])
@@ -187,6 +181,5 @@ runs:
         ' >> "$GITHUB_OUTPUT"
         {
           echo "topology=$TOPOLOGY"
-          if [[ -n $password ]]; then echo "password=$password"; fi
-          if [[ $TLS == true ]]; then for part in ca cert key; do echo "tls-$part=$private/$part.pem"; done; fi
+          if [[ -n $private ]]; then cat "$private/outputs"; fi
         } >> "$GITHUB_OUTPUT"

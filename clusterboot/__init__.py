@@ -26,17 +26,23 @@ __all__ = [
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from clusterboot.api.cluster import RedisCluster
+    from clusterboot.api.errors import (
+        ClusterbootError,
+        NodeFailed,
+        OutOfTime,
+        Refused,
+        TopologyError,
+        UsageError,
+    )
     from clusterboot.api.functions import status, throwaway_cluster, up
     from clusterboot.api.results import Node, Problem, StatusResult, UpResult
-    from clusterboot.errors import ClusterbootError, NodeFailed, OutOfTime, Refused, TopologyError, UsageError
 else:
 
     def __getattr__(name: str) -> object:
         from importlib import import_module
 
         if name in __all__:
-            # Search `api.results` before `errors`, which has an internal class that is also named `Problem`.
-            for module_name in ("api.results", "errors", "api.cluster", "api.functions"):
+            for module_name in ("api.results", "api.errors", "api.cluster", "api.functions"):
                 module = import_module(f"clusterboot.{module_name}")
                 if hasattr(module, name):
                     return getattr(module, name)

@@ -14,15 +14,15 @@ module on every run, wherever clusterboot is installed.
 from __future__ import annotations
 
 import os
+import warnings
 from collections.abc import Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
+from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
 import pytest
 
 if TYPE_CHECKING:
-    from pathlib import Path
-
     from clusterboot.api.cluster import RedisCluster as RedisCluster
     from clusterboot.api.fixture import FixtureLock, FixtureOptions
 
@@ -32,6 +32,12 @@ _OPTIONS = {
     "replicas": ("N", "replicas per primary (default: 1)"),
     "server": ("PATH", "the server binary to start: a path, or a name on PATH"),
     "topology": ("FILE", "use the running cluster in this topology file instead of starting one"),
+    "password_env": ("NAME", "require the password in this environment variable"),
+    "password_file": ("FILE", "require the password in this file"),
+    "tls_ca": ("FILE", "use TLS, with your own CA"),
+    "tls_cert": ("FILE", "the servers' certificate, from that CA"),
+    "tls_key": ("FILE", "the private key of that certificate"),
+    "timeout": ("SECONDS", "timeout for starting the cluster, and for each fault (default: 60)"),
 }
 _FLAGS = {"tls": "use TLS, with new certificates", "auth": "require a random password"}
 _CONFIG_HELP = "a setting for all servers, as NAME=VALUE; can be repeated"
@@ -50,7 +56,8 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     """Add the plugin's command-line options and ini settings."""
     group = parser.getgroup("clusterboot", "a Redis or Valkey Cluster for tests")
     for name, (metavar, text) in _OPTIONS.items():
-        group.addoption(f"--redis-cluster-{name}", metavar=metavar, default=None, help=text)
+        option = f"--redis-cluster-{name}".replace("_", "-")
+        group.addoption(option, metavar=metavar, default=None, help=text)
         parser.addini(f"redis_cluster_{name}", text, default=None)
     for name, text in _FLAGS.items():
         group.addoption(f"--redis-cluster-{name}", action="store_true", help=text)
@@ -73,10 +80,48 @@ class _Session(NamedTuple):
 
 
 _SESSION = pytest.StashKey[_Session]()
+_LAST_CLEANED = pytest.StashKey["RedisCluster"]()
+# The ID of the last finished test that asked for the cluster.
+_LAST_USER = pytest.StashKey[str]()
+# Whether the running test asks for a clean cluster, which has not been cleaned yet.
+_AWAITS_CLEANING = pytest.StashKey[bool]()
 
 
 @pytest.hookimpl(hookwrapper=True, tryfirst=True)
 def pytest_runtest_protocol(item: pytest.Item) -> Iterator[None]:
+    """Take turns on a shared cluster, and disconnect the test's clients afterward."""
+    from clusterboot.api import clients
+
+    fixture_names = getattr(item, "fixturenames", ())
+    item.config.stash[_AWAITS_CLEANING] = "clean_redis_cluster" in fixture_names
+    _wait_for_turn(item)
+    test = clients.Owner()
+    with clients.owned_by(test):
+        yield  # the test runs here, and may open the session itself
+    test.finish()
+    clients.disconnect_finished()
+    if "redis_cluster" in fixture_names:
+        item.config.stash[_LAST_USER] = item.nodeid
+    if lock := _session_lock(item.config):
+        lock.release()
+
+
+@pytest.hookimpl(hookwrapper=True)
+def pytest_fixture_setup(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Give a fixture that outlives the test a working cluster, and let it keep its clients connected."""
+    from clusterboot.api import clients
+
+    if request.scope == "function":
+        yield
+        return
+    _clean_early(request.config)
+    fixture = clients.Owner()
+    request.addfinalizer(fixture.finish)
+    with clients.owned_by(fixture):
+        yield
+
+
+def _wait_for_turn(item: pytest.Item) -> None:
     """Lock a shared cluster before the test starts, so that waiting does not use up the test's timeout."""
     fixture_names = getattr(item, "fixturenames", ())
     # Do not open the session for a test with a skip mark. A skipped test needs no cluster, and it may be
@@ -94,9 +139,6 @@ def pytest_runtest_protocol(item: pytest.Item) -> Iterator[None]:
             terminal = item.config.pluginmanager.get_plugin("terminalreporter")
             notify = terminal.write_line if terminal else None
             lock.acquire(exclusive=empties_cluster, notify=notify)
-    yield  # the test runs here, and may open the session itself
-    if lock := _session_lock(item.config):
-        lock.release()
 
 
 @pytest.fixture(scope="session")
@@ -115,18 +157,47 @@ def redis_cluster(request: pytest.FixtureRequest) -> Iterator[RedisCluster]:
 @pytest.fixture
 def clean_redis_cluster(redis_cluster: RedisCluster, request: pytest.FixtureRequest) -> RedisCluster:
     """The same cluster, healed and emptied with FLUSHALL before each test that uses it."""
-    from clusterboot.api.fixture import clean
     from clusterboot.errors import ClusterbootError
 
     if lock := _session_lock(request.config):
         lock.acquire(exclusive=True)
     try:
-        clean(redis_cluster)
+        _clean(redis_cluster, request.config)
     except ClusterbootError as error:
         raise pytest.fail.Exception(
             f"the cluster cannot be cleaned for this test: {error}", pytrace=False
         ) from None
     return redis_cluster
+
+
+def _clean_early(config: pytest.Config) -> None:
+    """Clean a throwaway cluster for the wider fixtures, which pytest sets up before `clean_redis_cluster`.
+
+    If such a fixture failed on a broken cluster, so would all tests that use it.
+    """
+    cluster = config.stash.get(_LAST_CLEANED, None)
+    if cluster is None or not cluster.environment or not config.stash[_AWAITS_CLEANING]:
+        return
+    from clusterboot.errors import ClusterbootError
+
+    with suppress(ClusterbootError):  # `clean_redis_cluster` reports it
+        _clean(cluster, config)
+
+
+def _clean(cluster: RedisCluster, config: pytest.Config) -> None:
+    from clusterboot.api.fixture import clean
+
+    config.stash[_AWAITS_CLEANING] = False
+    config.stash[_LAST_CLEANED] = cluster
+    notice = clean(cluster)
+    if notice is None:
+        return
+    # Record a warning without raising it, so that "-W error" does not fail an innocent test. pytest prints
+    # equal warnings once, even if they come from several workers, below the names of their tests.
+    warning = warnings.WarningMessage(UserWarning(notice), UserWarning, "clean_redis_cluster", lineno=0)
+    test_id = config.stash.get(_LAST_USER, "")
+    arguments = {"warning_message": warning, "when": "runtest", "nodeid": test_id, "location": None}
+    config.hook.pytest_warning_recorded.call_historic(kwargs=arguments)
 
 
 def _open_session(config: pytest.Config) -> _Session:
@@ -149,7 +220,7 @@ def _open_session(config: pytest.Config) -> _Session:
 
 
 def _read_options(config: pytest.Config) -> FixtureOptions:
-    from clusterboot.api.fixture import FixtureOptions
+    from clusterboot.api.fixture import FixtureOptions, SecurityOptions
     from clusterboot.errors import usage_error
 
     try:
@@ -158,14 +229,23 @@ def _read_options(config: pytest.Config) -> FixtureOptions:
     except (ValueError, TypeError):
         message = "redis_cluster_tls and redis_cluster_auth must be true or false."
         raise usage_error(message, "correct the setting") from None
+    security = SecurityOptions(
+        tls=tls,
+        auth=auth,
+        password_env=_option(config, "password_env"),
+        password_file=_file_option(config, "password_file"),
+        tls_ca=_file_option(config, "tls_ca"),
+        tls_cert=_file_option(config, "tls_cert"),
+        tls_key=_file_option(config, "tls_key"),
+    )
     return FixtureOptions(
         primaries=_option(config, "primaries"),
         replicas=_option(config, "replicas"),
         server=_path_option(config, "server"),
         topology=_path_option(config, "topology"),
         config=(*config.getini("redis_cluster_config"), *config.getoption("redis_cluster_config")),
-        tls=tls,
-        auth=auth,
+        security=security,
+        timeout=_option(config, "timeout"),
         directories=(_ini_directory(config), config.invocation_params.dir),
     )
 
@@ -185,6 +265,11 @@ def _option(config: pytest.Config, name: str) -> str | None:
     if value is None:
         value = config.getini(f"redis_cluster_{name}")
     return value or None
+
+
+def _file_option(config: pytest.Config, name: str) -> Path | None:
+    path = _path_option(config, name)
+    return None if path is None else Path(path)
 
 
 def _path_option(config: pytest.Config, name: str) -> str | None:

@@ -2,16 +2,21 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Awaitable, Callable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
+from weakref import WeakSet
 
-from clusterboot.api.results import hints_for
+from clusterboot.api.arguments import time_limits
+from clusterboot.api.clients import TrackedClient
+from clusterboot.api.errors import hints_for
 from clusterboot.base.deadline import Deadline
+from clusterboot.base.option_names import CLUSTER_METHODS
 from clusterboot.errors import ClusterbootError, Refused, usage_error
-from clusterboot.runner.access import Access, TimeLimits
+from clusterboot.runner.access import Access
 
 if TYPE_CHECKING:
     from ssl import SSLContext
@@ -29,7 +34,8 @@ Key = str | bytes
 class RedisCluster:
     """A running cluster, with methods that inject faults, such as `kill` and `failover`.
 
-    Each of these methods returns once its effect is complete, and raises ClusterbootError if it fails.
+    Each of these methods returns once its effect is complete, and raises ClusterbootError if it fails. Its
+    `timeout` is in seconds, and defaults to that of the cluster.
 
     `nodes` lists the nodes as `host:port`, `url` is the URL of one node, and `topology` is the topology file.
     For a throwaway cluster, `environment` has the variables that `clusterboot run` sets. For any other
@@ -43,6 +49,7 @@ class RedisCluster:
         credentials: Mapping[str, Credential],
         url: str,
         environment: Mapping[str, str],
+        timeout: float | None = None,
     ) -> None:
         self.nodes = tuple(node.address for node in topology.nodes)
         self.url = url
@@ -50,13 +57,26 @@ class RedisCluster:
         self.environment = environment
         self._topology = topology
         self._credentials = credentials
-        self._clients = ExitStack()
+        self._timeout = timeout
+        self._clients: WeakSet[TrackedClient] = WeakSet()
         self._tls_context: SSLContext | None = None
 
     def __repr__(self) -> str:
         scheme, _, rest = self.url.partition("://")
         _, _, address = rest.rpartition("@")  # leave out the password
         return f"<RedisCluster {scheme}://{address} of {len(self.nodes)}>"
+
+    def __reduce__(self) -> tuple[object, ...]:
+        # Leave out the clients and the TLS context, which cannot be passed to another process.
+        arguments = (
+            self.topology,
+            self._topology,
+            self._credentials,
+            self.url,
+            self.environment,
+            self._timeout,
+        )
+        return RedisCluster, arguments
 
     def client(self, **options: Any) -> Client:
         """Return a new redis-py client with these options; it is closed along with the cluster."""
@@ -71,12 +91,14 @@ class RedisCluster:
         if not nodes:  # let redis-py report that it cannot connect
             nodes = list(self._topology.nodes)
         if tls := self._topology.tls:
-            defaults.update(self._tls_options(tls, nodes[0].address, options))
+            with hints_for(self.topology):
+                defaults.update(self._tls_options(tls, nodes[0].address, options))
         node_class: Any = cluster.ClusterNode  # redis-py leaves it untyped
         startup_nodes = [node_class(node.host, node.port) for node in nodes]
-        merged = defaults | options
-        client = cluster.RedisCluster(startup_nodes=startup_nodes, **merged)
-        self._clients.callback(client.close)
+        create = partial(cluster.RedisCluster, startup_nodes=startup_nodes)
+        tracked = TrackedClient(create, defaults | options)
+        self._clients.add(tracked)
+        client: Client = tracked.client
         return client
 
     def flush(self) -> None:
@@ -89,70 +111,77 @@ class RedisCluster:
 
     def close(self) -> None:
         """Close every client."""
-        self._clients.close()
+        for tracked in list(self._clients):
+            tracked.close()
 
-    def primary_of(self, key: Key) -> str:
+    def primary_of(self, key: Key, *, timeout: float | None = None) -> str:
         """Return a key's primary. If it is down and the nodes will replace it, wait for the new primary."""
-        return self._apply("primary-of", key)
+        return self._apply("primary-of", key, timeout=timeout)
 
-    def failover(self, key: Key) -> str:
+    def failover(self, key: Key, *, timeout: float | None = None) -> str:
         """Make a replica take over a key's shard, and return that node. The old primary may be up or down."""
-        return self._apply("failover", key)
+        return self._apply("failover", key, timeout=timeout)
 
-    def move_slot(self, key: Key, to: str | None = None) -> str:
+    def move_slot(self, key: Key, to: str | None = None, *, timeout: float | None = None) -> str:
         """Move a key's slot to another primary, and return that node. Clients get MOVED."""
-        return self._apply("move", key, to)
+        return self._apply("move", key, to, timeout=timeout)
 
     @contextmanager
-    def migrating(self, key: Key, to: str | None = None) -> Iterator[str]:
+    def migrating(self, key: Key, to: str | None = None, *, timeout: float | None = None) -> Iterator[str]:
         """Keep a key's slot half moved, with this key on the target, which is yielded. Clients get ASK.
 
         The move is finished when the block ends. But if the block has brought a node down, the slot stays
         half moved until `heal` is called.
         """
-        target = self._apply("half-move", key, to)
+        target = self._apply("half-move", key, to, timeout=timeout)
+        pid = os.getpid()
+
+        def finish_move() -> None:
+            if os.getpid() == pid:  # a forked child leaves the block too when it exits
+                self._apply("move", key, target, timeout=timeout)
+
         try:
             yield target
         except GeneratorExit:  # the block was abandoned: do not finish the move, as the cluster may be gone
             raise
         except BaseException:
             with suppress(ClusterbootError):  # the block's own error matters more
-                self._apply("move", key, target)
+                finish_move()
             raise
         with suppress(Refused):  # raised if a node is down, which leaves the move to `heal`
-            self._apply("move", key, target)
+            finish_move()
 
-    def kill(self, node: str) -> None:
+    def kill(self, node: str, *, timeout: float | None = None) -> None:
         """Kill a node's server."""
-        self._apply("kill", node)
+        self._apply("kill", node, timeout=timeout)
 
-    def restart(self, node: str) -> None:
+    def restart(self, node: str, *, timeout: float | None = None) -> None:
         """Start a node's server again. If the server is still running, kill it first."""
-        self._apply("restart", node)
+        self._apply("restart", node, timeout=timeout)
 
-    def pause(self, node: str) -> None:
+    def pause(self, node: str, *, timeout: float | None = None) -> None:
         """Suspend a node's server. Its connections stay open, and get no replies."""
-        self._apply("pause", node)
+        self._apply("pause", node, timeout=timeout)
 
-    def resume(self, node: str) -> None:
+    def resume(self, node: str, *, timeout: float | None = None) -> None:
         """Let a paused server continue."""
-        self._apply("resume", node)
+        self._apply("resume", node, timeout=timeout)
 
-    def heal(self) -> None:
+    def heal(self, *, timeout: float | None = None) -> None:
         """Return once every server runs, no slot is open, and the cluster is Ready."""
-        self._apply("heal", subject="")  # healing applies to no particular key or node
+        self._apply("heal", subject="", timeout=timeout)  # healing applies to no particular key or node
 
     @property
     def _is_throwaway(self) -> bool:
         return bool(self.environment)  # only a throwaway cluster has an environment
 
-    def _apply(self, verb: str, subject: object, to: str | None = None) -> str:
+    def _apply(self, verb: str, subject: object, to: str | None = None, *, timeout: float | None) -> str:
         """Apply a fault to a key or node. Return the node address in its result, or "" if there is none."""
         from clusterboot.local.own_servers import own_servers
         from clusterboot.testing.faults.fault import Fault, apply_fault
 
         file = self.topology
-        with hints_for(file):
+        with hints_for(file, CLUSTER_METHODS):
             if not self._is_throwaway:
                 message = "faults are refused on the cluster of redis_cluster_topology."
                 hint = "remove that option, so that the fixtures start a cluster of their own"
@@ -163,13 +192,14 @@ class RedisCluster:
                 raise usage_error("a key or a node must be a string.", "for a node, use an entry of .nodes")
             fault = Fault(verb, subject=text, to=to)
             work = partial(apply_fault, fault, file, self._topology, self._credentials)
-            result = self._run(work)
+            result = self._run(work, timeout)
             return result.address or ""
 
-    def _run(self, work: Callable[[Asker, Deadline], Awaitable[T]]) -> T:
+    def _run(self, work: Callable[[Asker, Deadline], Awaitable[T]], timeout: float | None = None) -> T:
         from clusterboot.api.blocking import run_blocking
 
-        deadline = Deadline(TimeLimits().seconds_for(self._topology))
+        limits = time_limits(self._timeout if timeout is None else timeout)
+        deadline = Deadline(limits.seconds_for(self._topology))
         access = Access(self._topology, self._credentials, deadline)
 
         def work_with_deadline(fleet: Asker) -> Awaitable[T]:
@@ -195,7 +225,9 @@ class RedisCluster:
         from clusterboot.wire.tls import tls_context
 
         caller_sets_tls_options = any(name.startswith("ssl") for name in options)
-        needs_our_context = tls.server_name is not None or tls.min_version is not None
+        # In a throwaway cluster, the server name is not the user's demand. It was read from the certificate.
+        demands_name = tls.server_name is not None and not self._is_throwaway
+        needs_our_context = demands_name or tls.min_version is not None
         if caller_sets_tls_options and not needs_our_context:
             # Use redis-py's own TLS options, so that the caller can override them, for example with another
             # user's certificate.
@@ -205,7 +237,7 @@ class RedisCluster:
                 "ssl_certfile": str(tls.cert) if tls.cert else None,
                 "ssl_keyfile": str(tls.key) if tls.key else None,
                 "ssl_cert_reqs": "required" if tls.verify else "none",
-                "ssl_check_hostname": tls.verify,
+                "ssl_check_hostname": tls.verify and tls.server_name is None,
             }
         # Use our own SSL context, because redis-py's options fall short. redis-py verifies certificates only
         # against the address, and its cluster client ignores the TLS version. Since Python 3.13, redis-py's

@@ -12,16 +12,19 @@ import tempfile
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager, nullcontext, suppress
+from math import inf
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
 from clusterboot.api.cluster import RedisCluster
-from clusterboot.api.functions import start_cluster
-from clusterboot.api.results import hints_for
+from clusterboot.api.errors import hints_for
+from clusterboot.api.functions import plan_cluster, start_cluster
 from clusterboot.base.command_lines import STATUS
-from clusterboot.errors import ClusterbootError, error_from, not_ready, usage_error
+from clusterboot.base.option_names import PYTEST
+from clusterboot.errors import error_from, not_ready, usage_error
 from clusterboot.local.settings import with_module_paths
 from clusterboot.runner.access import Access, TimeLimits, load_access
+from clusterboot.testing.security import SecurityOptions as SecurityOptions
 from clusterboot.testing.throwaway import parse_settings
 
 if TYPE_CHECKING:
@@ -41,14 +44,15 @@ class FixtureOptions(NamedTuple):
     server: str | None = None
     topology: str | None = None
     config: Sequence[str] = ()
-    tls: bool = False
-    auth: bool = False
+    security: SecurityOptions = SecurityOptions()
+    timeout: str | None = None
     directories: Sequence[Path] = ()
 
     @property
     def describes_servers(self) -> bool:
         """Whether an option is given that applies only to a throwaway cluster."""
-        return bool(self.primaries or self.replicas or self.server or self.config or self.tls or self.auth)
+        has_security = self.security != SecurityOptions()
+        return bool(self.primaries or self.replicas or self.server or self.config or has_security)
 
 
 @contextmanager
@@ -60,57 +64,47 @@ def ready_cluster(options: FixtureOptions) -> Iterator[tuple[RedisCluster, Fixtu
     """
     if options.topology is not None:
         file = Path(options.topology)
-        with hints_for(file):
+        with hints_for(file, PYTEST):
             if options.describes_servers:
                 hint = "remove the other redis_cluster options"
                 raise usage_error("with a topology, the fixture does not start any servers.", hint)
-            cluster, lock = _running_cluster(file)
+            cluster, lock = _running_cluster(file, _parse_timeout(options.timeout))
         with lock, closing(cluster):
             yield cluster, lock
         return
-    with hints_for(None):
+    with hints_for(None, PYTEST):
         primaries = _parse_int("primaries", options.primaries or "3")
         replicas = _parse_int("replicas", options.replicas or "1")
+        timeout = _parse_timeout(options.timeout)
         parsed = parse_settings(options.config, option="redis_cluster_config")
         settings = with_module_paths(parsed, options.directories)
-    with start_cluster(
-        primaries=primaries,
-        replicas=replicas,
-        server=options.server,
-        settings=settings,
-        tls=options.tls,
-        auth=options.auth,
-        option="--redis-cluster-server PATH",  # only for hints
-    ) as cluster:
+        servers = plan_cluster(primaries, replicas, options.server, settings, options.security, timeout)
+    with start_cluster(servers, PYTEST) as cluster:
         yield cluster, None
 
 
-def clean(cluster: RedisCluster) -> None:
-    """Delete all keys, after healing the cluster if it is a throwaway cluster."""
-    if cluster.environment:  # only a throwaway cluster has an environment
-        _heal(cluster)
-    cluster.flush()
+def clean(cluster: RedisCluster) -> str | None:
+    """Delete all keys, and repair a throwaway cluster. Return a notice if it had to be started again."""
+    from clusterboot.api.cleaner import CLEANERS
+
+    cleaner = CLEANERS.get(cluster.topology)
+    if cleaner is None or not cluster.environment:  # only a throwaway cluster has an environment
+        cluster.flush()
+        return None
+    with hints_for(cluster.topology, PYTEST):
+        return cleaner.clean()
 
 
-def _heal(cluster: RedisCluster) -> None:
-    try:
-        cluster.heal()
-    except ClusterbootError:
-        # Flush, and then try to heal again. A test may have filled the memory, and only a flush frees it.
-        with suppress(ClusterbootError):
-            cluster.flush()
-        cluster.heal()
-
-
-def _running_cluster(file: Path) -> tuple[RedisCluster, FixtureLock]:
+def _running_cluster(file: Path, timeout: float | None) -> tuple[RedisCluster, FixtureLock]:
     """Return a topology's running cluster. If it is not Ready, raise ClusterbootError with every reason."""
     from clusterboot.api.blocking import run_blocking
 
-    access = load_access(file, TimeLimits())
+    access = load_access(file, TimeLimits(timeout))
+    seconds = timeout or _STATUS_TIMEOUT
     try:
-        result = run_blocking(_read_status(access))
+        result = run_blocking(_read_status(access, seconds))
     except TimeoutError:
-        message = f"the cluster did not answer within {_STATUS_TIMEOUT:g} s."
+        message = f"the cluster did not answer within {seconds:g} s."
         raise usage_error(message, f"run '{STATUS}'") from None
     if not result.ready:
         hint = f"run '{STATUS}' for the next step"
@@ -125,14 +119,14 @@ def _running_cluster(file: Path) -> tuple[RedisCluster, FixtureLock]:
     lock = FixtureLock(cluster_id=lowest_node_id)
     url = f"{scheme}://{first_primary}"
     # The empty environment means that this is not a throwaway cluster, so faults are refused.
-    cluster = RedisCluster(file, access.topology, access.credentials, url, environment={})
+    cluster = RedisCluster(file, access.topology, access.credentials, url, environment={}, timeout=timeout)
     return cluster, lock
 
 
-async def _read_status(access: Access) -> StatusResult:
+async def _read_status(access: Access, seconds: float) -> StatusResult:
     from clusterboot.core.status import status
 
-    async with asyncio.timeout(_STATUS_TIMEOUT):
+    async with asyncio.timeout(seconds):
         return await access.with_fleet(lambda fleet: status(access.topology, fleet), on_exchange=None)
 
 
@@ -142,6 +136,16 @@ def _parse_int(name: str, text: str) -> int:
     except ValueError:
         message = f"redis-cluster-{name} must be a number, not {text!r}."
         raise usage_error(message, "use a number such as 3") from None
+
+
+def _parse_timeout(text: str | None) -> float | None:
+    if text is None:
+        return None
+    with suppress(ValueError):
+        if 0 < float(text) < inf:
+            return float(text)
+    message = f"redis-cluster-timeout must be a number of seconds above 0, not {text!r}."
+    raise usage_error(message, "use a number such as 120")
 
 
 class FixtureLock:

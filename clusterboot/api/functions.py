@@ -5,21 +5,22 @@ from __future__ import annotations
 import os
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, closing, contextmanager
-from math import inf
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from clusterboot import render
+from clusterboot.api.arguments import optional_path, setting_lines, time_limits
 from clusterboot.api.cluster import RedisCluster
-from clusterboot.api.results import StatusResult, UpResult, from_document, hints_for
-from clusterboot.base.passwords import mask_password
-from clusterboot.base.wording import join_words
-from clusterboot.errors import OutOfTime, usage_error
-from clusterboot.runner.access import TimeLimits, load_access
-from clusterboot.topology import REPEATABLE_SETTINGS
+from clusterboot.api.errors import hints_for
+from clusterboot.api.results import StatusResult, UpResult, from_document
+from clusterboot.base.option_names import PYTHON, OptionNames
+from clusterboot.errors import usage_error
+from clusterboot.runner.access import load_access
 
 if TYPE_CHECKING:
     from clusterboot.local.settings import Setting
+    from clusterboot.testing.security import SecurityOptions
+    from clusterboot.testing.throwaway import ThrowawayCluster
 
 SettingValue = str | int | float | bool | os.PathLike[str]
 
@@ -41,7 +42,7 @@ def up(
 
     file = _as_file(topology)
     with hints_for(file):
-        limits = _time_limits(wait=wait, timeout=timeout)
+        limits = time_limits(wait=wait, timeout=timeout)
         check = check_rebalance if rebalance else None
         access = load_access(file, limits, check=check)
         job = new_job(access, limits, rebalance=rebalance, dry_run=dry_run)
@@ -61,7 +62,7 @@ def status(
 
     file = _as_file(topology)
     with hints_for(file):
-        limits = _time_limits(wait=wait, timeout=timeout)
+        limits = time_limits(wait=wait, timeout=timeout)
         access = load_access(file, limits)
         reader = StatusReader(access)
         seconds = access.deadline.remaining()
@@ -78,16 +79,6 @@ def _as_file(topology: object) -> Path:
     return Path(topology)
 
 
-def _time_limits(wait: object, timeout: object) -> TimeLimits:
-    if not (isinstance(wait, int | float) and 0 <= wait < inf):
-        raise usage_error("wait must be a number of seconds, 0 or more.", "use a number such as 30")
-    if timeout is None:
-        return TimeLimits(wait=wait)
-    if not (isinstance(timeout, int | float) and 0 < timeout < inf):
-        raise usage_error("timeout must be a number of seconds above 0.", "use a number such as 60, or None")
-    return TimeLimits(timeout=timeout, wait=wait)
-
-
 def throwaway_cluster(
     primaries: int = 3,
     replicas: int = 1,
@@ -96,14 +87,27 @@ def throwaway_cluster(
     tls: bool = False,
     auth: bool = False,
     port: int | None = None,
+    *,
+    password_env: str | None = None,
+    password_file: str | os.PathLike[str] | None = None,
+    tls_ca: str | os.PathLike[str] | None = None,
+    tls_cert: str | os.PathLike[str] | None = None,
+    tls_key: str | os.PathLike[str] | None = None,
+    timeout: float | None = None,
 ) -> AbstractContextManager[RedisCluster]:
     """Return a context manager that starts a Ready cluster on this machine, and removes it afterward.
 
     `replicas` is the number of replicas per primary. `server` is the server binary, as a path or a name on
     PATH. `settings` maps redis.conf settings to their values; give a list of values to repeat a setting.
     `tls` turns on TLS with new certificates, and `auth` sets a random password. If `port` is given, the nodes
-    use consecutive ports that start there. Otherwise they use any free ports. Raises ClusterbootError.
+    use consecutive ports that start there. Otherwise they use any free ports.
+
+    For a password of your own, name its variable in `password_env` or its file in `password_file`. For your
+    own certificates, give `tls_ca`, `tls_cert` and `tls_key`. `timeout` is the limit in seconds for starting
+    the cluster, and the default for each fault. Raises ClusterbootError.
     """
+    from clusterboot.testing.security import SecurityOptions
+
     with hints_for(None):
         numbers = {"primaries": primaries, "replicas": replicas}
         if port is not None:
@@ -112,90 +116,83 @@ def throwaway_cluster(
             if type(number) is not int:  # `isinstance` would accept a bool
                 raise usage_error(f"{name} must be a whole number.", "pass an int")
         if tls not in (True, False) or auth not in (True, False):
-            hint = "pass True; the password and the certificates are then in .environment"
+            hint = "pass True for new ones; for your own, use password_env, or tls_ca, tls_cert and tls_key"
             raise usage_error("tls and auth must be True or False.", hint)
-        setting_lines = [] if settings is None else list(_setting_lines(settings))
+        lines = [] if settings is None else list(setting_lines(settings))
+        limits = time_limits(timeout)
+        security = SecurityOptions(
+            tls=tls,
+            auth=auth,
+            password_env=None if password_env is None else str(password_env),
+            password_file=optional_path("password_file", password_file),
+            tls_ca=optional_path("tls_ca", tls_ca),
+            tls_cert=optional_path("tls_cert", tls_cert),
+            tls_key=optional_path("tls_key", tls_key),
+        )
     server_text = None if server is None else os.fspath(server)
-    return start_cluster(
-        primaries=primaries,
-        replicas=replicas,
-        server=server_text,
-        settings=setting_lines,
-        tls=tls,
-        auth=auth,
-        port=port,
-        option="server=PATH",  # only for hints
-    )
+
+    @contextmanager
+    def running() -> Iterator[RedisCluster]:
+        with hints_for(None):
+            servers = plan_cluster(primaries, replicas, server_text, lines, security, limits.timeout, port)
+        with start_cluster(servers, PYTHON) as cluster:
+            yield cluster
+
+    return running()
 
 
-def _setting_lines(settings: object) -> Iterator[Setting]:
-    if not isinstance(settings, Mapping):
-        raise usage_error("settings must be a mapping.", "use a form such as {'maxmemory': '64mb'}")
-    for name, given in settings.items():
-        values = given if isinstance(given, list | tuple) else [given]
-        if len(values) > 1 and str(name).lower() not in REPEATABLE_SETTINGS:
-            hint = f"give one string; only {join_words(REPEATABLE_SETTINGS)} can be lists"
-            raise usage_error(f"the setting {mask_password(str(name))} cannot be repeated.", hint)
-        for value in values:
-            yield str(name), _setting_text(value)
-
-
-def _setting_text(value: object) -> str:
-    if isinstance(value, bool):
-        return "yes" if value else "no"
-    return str(value)
-
-
-@contextmanager
-def start_cluster(
+def plan_cluster(
     primaries: int,
     replicas: int,
     server: str | None,
     settings: Iterable[Setting],
-    *,
-    tls: bool,
-    auth: bool,
+    security: SecurityOptions,
+    timeout: float | None,
     port: int | None = None,
-    option: str,
-) -> Iterator[RedisCluster]:
-    """Do the work of `throwaway_cluster`. Hints tell the user to choose a server binary with `option`."""
+) -> ThrowawayCluster:
+    """Return the cluster for the arguments of `throwaway_cluster`, without starting it."""
     from clusterboot.local.binary import find_server
     from clusterboot.local.settings import with_module_paths
     from clusterboot.testing.throwaway import ThrowawayCluster, new_topology, server_settings
 
-    with ExitStack() as stack:
-        with hints_for(None):
-            planned_topology = new_topology(primaries, replicas)  # its ports are only placeholders
-            checked_settings = server_settings(defaults=(), overrides=settings)
-            binary = find_server(server, option=option)
-            working_directory = Path()
-            resolved_settings = with_module_paths(checked_settings, [working_directory])
-            servers = ThrowawayCluster(
-                topology=planned_topology,
-                binary=binary,
-                settings=resolved_settings,
-                tls=tls,
-                auth=auth,
-                first_port=port,
-            )
-            stack.enter_context(servers)
-            node_count = len(planned_topology.nodes)
-            timeout = max(60.0, node_count)  # one second per node, but at least a minute
-            servers.wait(timeout)
-            # Import this only after the servers have started, so that the import does not delay them.
-            from clusterboot.api.blocking import run_blocking
+    topology = new_topology(primaries, replicas)  # its ports are only placeholders
+    checked_settings = server_settings(defaults=(), overrides=settings)
+    working_directory = Path()
+    return ThrowawayCluster(
+        topology=topology,
+        binary=find_server(server, option="--server PATH"),
+        settings=with_module_paths(checked_settings, [working_directory]),
+        security=security,
+        timeout=timeout,
+        first_port=port,
+    )
 
-            try:
-                up_result = run_blocking(servers.form(timeout))
-            except OutOfTime as error:
-                headline, *reasons = error.problems
-                headline = headline.with_hint("check the settings, or use fewer nodes")
-                raise OutOfTime(headline, *reasons) from None
-        topology = up_result.topology  # with the real ports
-        credential = (None, servers.password)  # no username
-        credentials = dict.fromkeys(topology.names, credential)
+
+@contextmanager
+def start_cluster(servers: ThrowawayCluster, options: OptionNames) -> Iterator[RedisCluster]:
+    """Yield the cluster once it is Ready, and remove it afterward. Hints name the caller's `options`."""
+    stack = ExitStack()
+    try:
+        with hints_for(None, options):
+            stack.enter_context(servers)
+            servers.wait()
+            # Import these only after the servers have started, so that the imports do not delay them.
+            from clusterboot.api.blocking import run_blocking
+            from clusterboot.api.cleaner import CLEANERS, Cleaner
+
+            run_blocking(servers.form())
+            CLEANERS[servers.file] = Cleaner(servers)
+            stack.callback(CLEANERS.pop, servers.file)
         cluster = RedisCluster(
-            servers.file, topology, credentials, url=servers.url, environment=servers.environment
+            servers.file,
+            servers.real_topology,
+            servers.credentials,
+            url=servers.url,
+            environment=servers.environment,
+            timeout=servers.timeout,
         )
         with closing(cluster):
             yield cluster
+    finally:
+        with hints_for(None, options):
+            stack.close()

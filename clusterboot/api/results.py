@@ -1,14 +1,11 @@
-"""What the API returns and raises: the JSON documents of the commands (docs/json.md), as objects."""
+"""What the API returns: the JSON documents of the commands (docs/json.md), as objects."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Mapping
 from dataclasses import dataclass, fields
-from pathlib import Path
 from typing import Any, TypeVar
 
-from clusterboot import errors, render
 from clusterboot.render import words
 
 T = TypeVar("T", "Problem", "Node", "UpResult", "StatusResult")
@@ -120,31 +117,3 @@ def _field_value(name: str, value: Any) -> Any:
     if name in ("warnings", "reasons"):
         return tuple(from_document(Problem, problem) for problem in value)
     return tuple(value) if isinstance(value, list) else value
-
-
-@contextmanager
-def hints_for(file: Path | None) -> Iterator[None]:
-    """Make the hints in the block name `file` as the topology file, and convert the block's errors.
-
-    If the block raises a ClusterbootError, it is replaced with a copy that holds public `Problem` objects.
-    Pass None to get this conversion where there is no topology file.
-    """
-    with words.hint_file(file):
-        try:
-            yield
-        except errors.ClusterbootError as error:
-            # Raise a new error, so that the traceback has none of the inner frames. pytest would print the
-            # arguments of those frames, and they may include a password.
-            problems = [_public_problem(problem) for problem in error.problems]
-            error_class = type(error)
-            public = error_class(*problems)
-            public.warnings = tuple(_public_problem(problem) for problem in error.warnings)
-            text = "\n".join(str(problem) for problem in public.problems)
-            public.args = (text,)  # what `str(public)` shows
-            raise public from None
-
-
-def _public_problem(problem: errors.Problem) -> Any:
-    """Return the public `Problem`, typed as Any so that it can stand in for an `errors.Problem`."""
-    document = {**render.json.problem(problem), "exit": problem.exit}
-    return from_document(Problem, document)

@@ -94,3 +94,8 @@ def mask_command(argv: Sequence[str], passwords: Iterable[str]) -> str:
 def mask_node(argument: str) -> str:
     """Return the argument if it is just a name, ID or address. Otherwise mask it: it may hold a password."""
     return argument if _PLAIN_NODE.fullmatch(argument) else "*****"
+
+
+def is_variable_name(text: str) -> bool:
+    """Return whether `text` can name an environment variable. If not, it may be the password itself."""
+    return re.fullmatch(r"[A-Za-z_]\w*", text, re.ASCII) is not None

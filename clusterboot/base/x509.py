@@ -8,11 +8,13 @@ from typing import NamedTuple
 
 _VERSION_TAG = 0xA0
 _EXTENSIONS_TAG = 0xA3
+_HOSTNAME_TAG = 0x82
 _IP_ADDRESS_TAG = 0x87
 # Object identifiers in their DER form.
 _AUTHORITY_KEY = bytes.fromhex("551d23")
 _EXTENDED_USAGE = bytes.fromhex("551d25")
 _ALTERNATIVE_NAMES = bytes.fromhex("551d11")
+_COMMON_NAME = bytes.fromhex("550403")
 _CLIENT_AUTH = bytes.fromhex("2b06010505070302")
 
 
@@ -21,13 +23,14 @@ class Certificate(NamedTuple):
 
     `issuer` identifies the CA, and is useful only for comparing with another certificate's issuer.
     `server_only` is true if a TLS client cannot use the certificate. `expires` is a Unix time. `addresses`
-    has the IP addresses that the certificate is valid for.
+    and `hostnames` have the IP addresses and the names that the certificate is valid for.
     """
 
     issuer: bytes
     server_only: bool = False
     expires: float = inf
     addresses: frozenset[str] = frozenset()
+    hostnames: tuple[str, ...] = ()
 
 
 def parse_certificate(der: bytes) -> Certificate:
@@ -36,19 +39,24 @@ def parse_certificate(der: bytes) -> Certificate:
     body, *_signature = _values(certificate)
     # Drop the optional version, so that the next fields have fixed positions.
     fields = [(tag, content) for tag, content in _elements(body) if tag != _VERSION_TAG]
-    _serial, _algorithm, issuer_field, validity_field, *later_fields = fields
+    _serial, _algorithm, issuer_field, validity_field, subject_field, *later_fields = fields
     _, issuer_name = issuer_field
     _, validity = validity_field
+    _, subject = subject_field
     content_by_tag = dict(later_fields)
     extensions = _parse_extensions(content_by_tag.get(_EXTENSIONS_TAG, b""))
     # Identify the CA by its key as well as its name. A script that is run once per host creates several CAs
     # with the same name, and only their keys tell them apart.
     issuer = issuer_name + extensions.get(_AUTHORITY_KEY, b"")
     server_only = _forbids_client_use(extensions.get(_EXTENDED_USAGE, b""))
-    addresses = _ip_addresses(extensions.get(_ALTERNATIVE_NAMES, b""))
+    alternative_names = extensions.get(_ALTERNATIVE_NAMES, b"")
+    addresses = _ip_addresses(alternative_names)
+    hostnames = _hostnames(alternative_names, subject)
     _not_before, not_after = _values(validity)
     expires = _unix_time(not_after.decode())
-    return Certificate(issuer=issuer, server_only=server_only, expires=expires, addresses=addresses)
+    return Certificate(
+        issuer=issuer, server_only=server_only, expires=expires, addresses=addresses, hostnames=hostnames
+    )
 
 
 def _parse_extensions(der: bytes) -> dict[bytes, bytes]:
@@ -72,6 +80,15 @@ def _ip_addresses(alternative_names: bytes) -> frozenset[str]:
 
     names = _elements(_unwrap(alternative_names))
     return frozenset(str(ip_address(name)) for tag, name in names if tag == _IP_ADDRESS_TAG)
+
+
+def _hostnames(alternative_names: bytes, subject: bytes) -> tuple[str, ...]:
+    """Return the hostnames among the alternative names, or else the subject's common name (RFC 6125)."""
+    names = [name for tag, name in _elements(_unwrap(alternative_names)) if tag == _HOSTNAME_TAG]
+    if not names:
+        attributes = [_values(attribute) for attribute in _values(_unwrap(subject))]
+        names = [value for identifier, value in attributes if identifier == _COMMON_NAME]
+    return tuple(name.decode(errors="replace") for name in names)
 
 
 def _unix_time(text: str) -> int:

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import re
 import shlex
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import NamedTuple
 
 from clusterboot.base.addresses import BUS_OFFSET, Endpoint
-from clusterboot.base.passwords import mask_node
+from clusterboot.base.passwords import is_variable_name, mask_node
 from clusterboot.base.wording import inflect, join_words
 from clusterboot.errors import ClusterbootError, Problem, TopologyError, UsageError, error_from, usage_error
 from clusterboot.topology import MAX_NODES, Node, Topology, load
@@ -47,15 +46,11 @@ class Login(NamedTuple):
             message = f"{options_are} only for HOST:PORT. A topology file has its own login settings."
             example = "set the login in the topology file, as in 'auth: {username: NAME, password_env: NAME}'"
             raise usage_error(message, example)
-        if self.password_env is not None and not _is_variable_name(self.password_env):
+        if self.password_env is not None and not is_variable_name(self.password_env):
             # Do not echo the value, which may be the password itself.
             hint = "give the name without '$'" if self.password_env.startswith("$") else None
             message = "--password-env must be the name of an environment variable."
             raise UsageError.of("topology-invalid-value", message, hint=hint)
-
-
-def _is_variable_name(text: str) -> bool:
-    return re.fullmatch(r"[A-Za-z_]\w*", text, re.ASCII) is not None
 
 
 def parse_nodes(addresses: Sequence[str], option: str = "") -> tuple[Node, ...]:

@@ -177,7 +177,7 @@ def read_passwords(
     distinct_auths = dict.fromkeys(auth_by_node.values())  # unlike a set, this keeps the order
     for auth in distinct_auths:
         try:
-            password = _resolve_password(auth, typed, time_left)
+            password = resolve_password(auth, typed, time_left)
             credential_by_auth[auth] = (auth.username, password)
         except UsageError as error:
             problems += error.problems
@@ -242,7 +242,8 @@ def _read_password(path: Path) -> bytes:
     return data.removesuffix(b"\n").removesuffix(b"\r")
 
 
-def _resolve_password(auth: Auth, typed: str | None, time_left: Callable[[], float | None]) -> str | None:
+def resolve_password(auth: Auth, typed: str | None, time_left: Callable[[], float | None]) -> str | None:
+    """Return the password that `auth` names, or else `typed`. See `read_passwords`."""
     if auth.password is not None:
         return auth.password.value
     if auth.password_env is not None:

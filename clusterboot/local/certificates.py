@@ -41,7 +41,7 @@ authorityKeyIdentifier = keyid
 subjectAltName = {alternative_names}
 """
 _OPENSSL_SECONDS = 30.0
-# How many turns each side gets in `_handshake_error`. A TLS handshake takes at most two round trips, and the
+# How many turns each side gets in `handshake_error`. A TLS handshake takes at most two round trips, and the
 # server then checks the client's certificate.
 _HANDSHAKE_TURNS = 4
 
@@ -177,7 +177,7 @@ def prepare_certificates(tls: Tls, hosts: Collection[str], directory: Path) -> t
         raise UsageError.of("spawn-unsupported", message, hint=hint)
     for host in certified_hosts:
         verified_host = host if tls.verify else None
-        if reason := _handshake_error(files, verified_host):
+        if reason := handshake_error(files, verified_host):
             message = f"{files.cert} cannot be the certificate of the server at {host}: {reason}."
             hint = "set tls-cert-file and tls-key-file in servers.config; or name three files under 'tls' "
             hint += "that do not exist yet, and --spawn creates them"
@@ -185,10 +185,13 @@ def prepare_certificates(tls: Tls, hosts: Collection[str], directory: Path) -> t
     return ()
 
 
-def _handshake_error(files: Certificates, host: str | None) -> str | None:
+def handshake_error(
+    files: Certificates, host: str | None, client_files: Certificates | None = None
+) -> str | None:
     """Return why two nodes with these files could not connect to each other at `host`, or None.
 
-    If `host` is None, the names in the certificate are not checked.
+    If `host` is None, the names in the certificate are not checked. The node that connects presents
+    `client_files`, if they are given.
     """
     import ssl
 
@@ -202,9 +205,9 @@ def _handshake_error(files: Certificates, host: str | None) -> str | None:
     to_server = ssl.MemoryBIO()
     to_client = ssl.MemoryBIO()
     try:
-        for context in (client, server):
+        for context, own in ((client, client_files or files), (server, files)):
             context.load_verify_locations(files.ca)
-            context.load_cert_chain(files.cert, files.key, password="")  # never prompt for a passphrase
+            context.load_cert_chain(own.cert, own.key, password="")  # never prompt for a passphrase
         client_end = client.wrap_bio(incoming=to_client, outgoing=to_server, server_hostname=host)
         server_end = server.wrap_bio(incoming=to_server, outgoing=to_client, server_side=True)
         for _ in range(_HANDSHAKE_TURNS):

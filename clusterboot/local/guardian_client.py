@@ -72,6 +72,7 @@ class GuardianClient:
         self.command_pid = 0  # until the command has started
         self.exit_status: int | None = None
         self.exec_errno: int | None = None
+        self._owner_pid = os.getpid()
         self._partial_line = b""
         self._lock: int | None = None
         self._socket, control = socket.socketpair()
@@ -159,6 +160,10 @@ class GuardianClient:
         """Stop everything and clean up, even if the guardian was killed. May raise ClusterbootError."""
         if self._socket.fileno() < 0:  # already closed
             return
+        if os.getpid() != self._owner_pid:  # a forked child must leave its parent's cluster running
+            self._close_descriptors()
+            self._process.poll()  # so that Python does not warn of a child process that is still running
+            return
         deadline = time.monotonic() + _CLOSE_SECONDS
         with suppress(OSError):
             self._socket.shutdown(socket.SHUT_WR)
@@ -173,12 +178,15 @@ class GuardianClient:
             hint = f"kill them manually; process {self._process.pid} is waiting for them"
             raise ClusterbootError.of("guardian-stuck", message, hint=hint) from None
         finally:
-            self._socket.close()
-            if self._lock is not None:
-                os.close(self._lock)
+            self._close_descriptors()
         # Clean up here if the guardian and its parent have both failed to do so.
         if status != 0 and self.directory.exists():
             self._kill_and_clean_up()
+
+    def _close_descriptors(self) -> None:
+        self._socket.close()
+        if self._lock is not None:
+            os.close(self._lock)
 
     def _kill_and_clean_up(self) -> None:
         # Read the PIDs from the state files, because `pids` lacks the servers that other processes restarted.

@@ -14,6 +14,7 @@ from typing import IO, NamedTuple
 
 from clusterboot.base.addresses import BUS_PROTECTED_MODE, Endpoint
 from clusterboot.base.deadline import Deadline
+from clusterboot.base.option_names import SETTINGS
 from clusterboot.base.wording import os_error_text, truncate_with_note
 from clusterboot.errors import Exit, NodeFailed, OutOfTime, Problem, error_from
 from clusterboot.local import process
@@ -64,8 +65,8 @@ def exited_problem(server: Server, status: int, offset: int = 0) -> Problem:
         return server.port_in_use_problem(taken_port)
     if server.tls and _NO_TLS.search(log):
         message = "this server was built without TLS, like the one that clusterboot[embedded] installs."
-        hint = "put a server with TLS on PATH: 'apt install redis-server', 'brew install valkey' or "
-        hint += "'apk add valkey'. If you chose the server yourself, choose another"
+        hint = "put a server with TLS on PATH: 'apt install redis-server' or 'brew install valkey'. "
+        hint += "If you chose the server yourself, choose another"
         return Problem("server-without-tls", message, hint=hint, exit=Exit.USAGE)
     how = f"exit status {status}" if status >= 0 else f"killed by signal {-status}"
     lines = last_lines(log)
@@ -76,7 +77,7 @@ def exited_problem(server: Server, status: int, offset: int = 0) -> Problem:
     if shutil.disk_usage(outer_directory).free < _MIN_FREE_BYTES:
         hint = f"free up space, because the disk that holds {outer_directory} is full"
     else:
-        hint = "fix servers.config (or 'run --set'), or choose another server"
+        hint = f"fix {SETTINGS}, or choose another server"
     return server.problem("server-died", f"the server exited immediately ({how}){output}.", hint=hint)
 
 
@@ -101,7 +102,7 @@ def no_answer_problem(server: Server, timeout: float) -> Problem:
     ending = f"; its log ends with: {lines}" if lines else ""
     seconds = round(timeout, 1)
     message = f"the server started but did not answer on port {server.port} in {seconds:g} s{ending}."
-    hint = "check bind and unixsocket in servers.config (or 'run --set'), or increase --timeout"
+    hint = f"check bind and unixsocket in {SETTINGS}, or increase --timeout"
     return server.problem("server-mute", message, hint=hint, exit=Exit.NOT_READY)
 
 

@@ -15,6 +15,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from clusterboot.base.addresses import BUS_OFFSET, Endpoint
+from clusterboot.base.option_names import SETTINGS
 from clusterboot.base.passwords import mask_password, may_be_secret
 from clusterboot.base.wording import os_error_text
 from clusterboot.errors import Exit, Kind, NodeFailed, Problem, node_problem, raise_problems
@@ -206,7 +207,7 @@ def check_supported(binary: Binary, servers: Sequence[Server]) -> None:
         for name, value in server.settings:
             if not (name + value).isprintable():
                 message = f"the setting {mask_password(name)!r} contains a line break or a control character."
-                hint = "fix servers.config (or 'run --set')"
+                hint = f"fix {SETTINGS}"
                 problems.append(server.problem("setting-unusable", message, hint=hint, exit=Exit.USAGE))
     has_fixed_bus_port = binary.is_redis_before(7)
     for server in servers:

@@ -358,7 +358,9 @@ def problem(reported: Problem) -> Document:
     if server_steps:
         server_steps = words.with_file(server_steps, reported.source)
     return {
-        **_fields(reported, "code", "message", "node", "peer"),
+        "code": reported.code,
+        "message": words.with_option_names(reported.message),
+        **_fields(reported, "node", "peer"),
         "hint": words.format_advice(reported) or None,
         **location,
         "commands": [words.with_file(command, reported.source) for command in reported.commands],

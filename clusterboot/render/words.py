@@ -18,6 +18,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, TextIO
 
+from clusterboot.base.option_names import OptionNames, rename_options
 from clusterboot.base.slots import ALL_SLOTS
 from clusterboot.base.wording import count_of, join_words, milliseconds
 
@@ -48,6 +49,8 @@ _PLACEHOLDER_COMMAND = re.compile(r"clusterboot (\w+|(?:restore|fault) \S+) TOPO
 _hint_file = {"file": "TOPOLOGY"}
 # The topology file that the current API call was given. It takes precedence over `_hint_file`.
 _call_file: ContextVar[str | None] = ContextVar("call_file", default=None)
+# What the caller of the current API call knows the options as.
+_call_options: ContextVar[OptionNames] = ContextVar("call_options")
 # The files that hints have named so far. It includes "TOPOLOGY" if a hint kept the placeholder.
 _files_shown: set[str] = set()
 # Step names by kind, in the order in which the steps are sent.
@@ -363,14 +366,21 @@ def set_hint_file(file: str | os.PathLike[str]) -> None:
 
 
 @contextmanager
-def hint_file(file: os.PathLike[str] | None) -> Iterator[None]:
-    """Make hints show this topology file during the block. Other threads keep showing their own files."""
+def api_call(file: os.PathLike[str] | None, options: OptionNames) -> Iterator[None]:
+    """Make hints show this topology file and these options during the block, in this thread only."""
     name = "-" if file is None else os.fspath(file)  # a topology without a file is treated like stdin
-    token = _call_file.set(name)
+    file_token = _call_file.set(name)
+    options_token = _call_options.set(options)
     try:
         yield
     finally:
-        _call_file.reset(token)
+        _call_options.reset(options_token)
+        _call_file.reset(file_token)
+
+
+def with_option_names(text: str) -> str:
+    """Return `text` with the options named as the caller of the API knows them."""
+    return rename_options(text, _call_options.get({}))
 
 
 def _quoted_file(file: str) -> str:
@@ -413,4 +423,5 @@ def _escape_and_indent(text: str) -> str:
 def format_advice(problem: Problem) -> str:
     """Return a problem's advice, plus a line for each of the problem's commands that the advice omits."""
     lines = [line for line in (problem.advice, *problem.unmentioned_commands) if line]
-    return with_file("\n".join(lines), problem.source)
+    advice = with_option_names("\n".join(lines))
+    return with_file(advice, problem.source)

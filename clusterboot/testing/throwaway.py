@@ -1,8 +1,8 @@
 """A throwaway cluster: servers on free ports. A guardian process stops them when this process exits.
 
     with ThrowawayCluster(topology, binary, settings) as cluster:  # the servers are starting
-        cluster.wait(timeout=60)                                   # they answer
-        await cluster.form(timeout=60)                             # they form a cluster that is Ready
+        cluster.wait()                                             # they answer
+        await cluster.form()                                       # they form a cluster that is Ready
         print(cluster.url)
 
 The servers are started before the slow Python imports, which saves time. A node reports cluster_state:fail
@@ -16,20 +16,32 @@ are dropped. The cluster gets a topology file of its own, which all commands acc
 
 from __future__ import annotations
 
-import os
 import random
 from collections.abc import Collection, Iterable, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import KW_ONLY, dataclass, field
+from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING
+from urllib.parse import quote
 
 from clusterboot.base.addresses import BUS_OFFSET
 from clusterboot.base.deadline import Deadline
+from clusterboot.base.option_names import SETTINGS
 from clusterboot.base.passwords import LOGIN_SETTINGS, mask_password
 from clusterboot.base.wording import count_of, os_error_text
-from clusterboot.errors import Kind, NodeFailed, Problem, UsageError, error_from, raise_problems, usage_error
-from clusterboot.local.certificates import Certificates, create_certificates
+from clusterboot.errors import (
+    Kind,
+    NodeFailed,
+    OutOfTime,
+    Problem,
+    UsageError,
+    error_from,
+    raise_problems,
+    usage_error,
+)
+from clusterboot.local.certificates import Certificates
+from clusterboot.local.cleanup import remove_directory
 from clusterboot.local.guardian_client import GuardianClient
 from clusterboot.local.launch import exited_problem, read_log, wait_for_servers, with_unprotected_bus
 from clusterboot.local.server import (
@@ -40,13 +52,16 @@ from clusterboot.local.server import (
     check_supported,
     directory_name,
     is_answering,
+    is_listening,
 )
 from clusterboot.local.settings import Setting, merge_settings
-from clusterboot.topology import MAX_NODES, RESERVED_SETTINGS, Auth, Node, Tls, Topology
+from clusterboot.testing.security import SecurityOptions, choose_password, install_certificates
+from clusterboot.topology import MAX_NODES, RESERVED_SETTINGS, Auth, Credential, Node, Tls, Topology
 
 if TYPE_CHECKING:
     from clusterboot.core.results import UpResult
     from clusterboot.local.binary import Binary
+    from clusterboot.wire.ask import Asker
     from clusterboot.wire.traffic import OnExchange
 
 HOST = "127.0.0.1"
@@ -57,10 +72,14 @@ PORTS = range(10000, 22001)
 _USABLE_PORTS = range(1, 65536 - BUS_OFFSET)
 # These settings are not allowed, because clusterboot and the replicas could no longer log in.
 _AUTH_SETTINGS = (*LOGIN_SETTINGS, "masteruser", "aclfile")
-_ANNOUNCE_SETTINGS = ("cluster-announce-ip", "cluster-announce-hostname")
 # Another process can take a port between our check and the server's bind. The server then retries on another
 # port. Each server adds this many retries to a budget that all servers share.
 _RETRIES_PER_SERVER = 5
+_DEFAULT_SECONDS = 60.0
+# Max seconds for killed servers to exit.
+_EXIT_SECONDS = 5.0
+# After the timeout, a cluster gets this many seconds to show that it is Ready after all.
+_LAST_LOOK_SECONDS = 5.0
 
 
 def new_topology(primaries: int, replicas: int) -> Topology:
@@ -148,9 +167,7 @@ def server_settings(defaults: Iterable[Setting], overrides: Iterable[Setting]) -
             refuse(f"{name} is set by clusterboot, because {RESERVED_SETTINGS[name]}.")
         elif name in _AUTH_SETTINGS or sets_default_user:
             what = "the user default" if name == "user" else name
-            hint = (
-                "remove it; the auth option sets a random password, and the setting 'user' adds other users"
-            )
+            hint = "remove it, and use --password-env or --password-file; the setting 'user' adds other users"
             refuse(f"{what} cannot be set, because clusterboot and the replicas have to log in.", hint)
     raise_problems(problems)
     return settings
@@ -159,6 +176,12 @@ def server_settings(defaults: Iterable[Setting], overrides: Iterable[Setting]) -
 def _user_name(user_setting: str) -> str:
     name, _, _ = user_setting.partition(" ")
     return name.strip("\"'")
+
+
+def _directory_error(error: OSError) -> UsageError:
+    message = f"the servers' directory cannot be used: {os_error_text(error)}."
+    hint = "set TMPDIR to a writable directory that has free space"
+    return UsageError.of("state-folder", message, hint=hint)
 
 
 @dataclass(eq=False, repr=False)  # no repr, because the settings may contain a passphrase
@@ -172,17 +195,18 @@ class ThrowawayCluster:
     binary: Binary
     settings: tuple[Setting, ...] = ()  # for all servers
     _: KW_ONLY
-    tls: bool = False
-    auth: bool = False
+    security: SecurityOptions = field(default_factory=SecurityOptions)
+    timeout: float | None = None  # see `seconds`
     first_port: int | None = None  # the nodes get consecutive ports from here; None means any free ports
     runs_command: bool = False  # whether a user's command will run against the cluster
     result: UpResult | None = None
     password: str | None = None
+    tls: Tls | None = None  # how clients connect
     _servers: list[Server] = field(default_factory=list)
 
     def __enter__(self) -> ThrowawayCluster:
-        self._deadline = Deadline()
-        self.password = os.urandom(16).hex() if self.auth else None
+        self._deadline = Deadline(self.seconds)
+        self.password = choose_password(self.security, self.seconds)
         ports = self._choose_ports()
         try:
             self.guardian = GuardianClient(self.binary.path, runs_command=self.runs_command)
@@ -191,9 +215,7 @@ class ThrowawayCluster:
                 self._start_servers(ports)
                 on_error.pop_all()  # there was no error, so the guardian stays open
         except OSError as error:
-            message = f"the servers' directory cannot be used: {os_error_text(error)}."
-            hint = "set TMPDIR to a writable directory that has free space"
-            raise UsageError.of("state-folder", message, hint=hint) from None
+            raise _directory_error(error) from None
         return self
 
     def _start_servers(self, ports: Sequence[int]) -> None:
@@ -201,14 +223,23 @@ class ThrowawayCluster:
         check_supported(self.binary, self._servers)
         if self.first_port is not None:  # otherwise, `free_ports` has already checked the ports
             check_ports(self._servers)
-        if self.tls:
-            hosts = [value for name, value in self.settings if name in _ANNOUNCE_SETTINGS and value]
-            create_certificates(self._certificates, hosts, self.guardian.directory)
+        if self.security.uses_tls:
+            self.tls = install_certificates(self.security, self.settings, self.guardian.directory)
         for index, server in enumerate(self._servers):
             self._start(index, server)
 
     def __exit__(self, *exc: object) -> None:
         self.guardian.close()
+
+    @property
+    def seconds(self) -> float:
+        """The time limit for starting the cluster. By default, a second per node, but at least a minute."""
+        return self.timeout or max(_DEFAULT_SECONDS, len(self.topology.nodes))
+
+    @property
+    def credentials(self) -> dict[str, Credential]:
+        """The login for each node by name. It has no username, so the default user logs in."""
+        return dict.fromkeys(self.real_topology.names, (None, self.password))
 
     @property
     def addresses(self) -> tuple[str, ...]:
@@ -221,13 +252,18 @@ class ThrowawayCluster:
         return self.guardian.directory / "topology.yaml"
 
     @property
+    def logs(self) -> list[Path]:
+        """The servers' log files."""
+        return [server.directory / LOG for server in self._servers]
+
+    @property
     def url(self) -> str:
         """The URL of the first primary, or of the first node until the cluster is formed."""
         rows = self.result.nodes if self.result is not None else ()
         primary_addresses = (row.address for row in rows if row.role == "primary")
         address = next(primary_addresses, self.addresses[0])
         # Name the default user, because redis-cli fails to log in with an empty username.
-        login = f"default:{self.password}@" if self.password else ""
+        login = f"default:{quote(self.password, safe='')}@" if self.password else ""
         scheme = "rediss" if self.tls else "redis"
         return f"{scheme}://{login}{address}"
 
@@ -245,19 +281,15 @@ class ThrowawayCluster:
         if self.password:
             variables["CLUSTERBOOT_PASSWORD"] = self.password
         if self.tls:
-            variables["CLUSTERBOOT_TLS_CA"] = str(self._certificates.ca)
-            variables["CLUSTERBOOT_TLS_CERT"] = str(self._certificates.cert)
-            variables["CLUSTERBOOT_TLS_KEY"] = str(self._certificates.key)
+            variables["CLUSTERBOOT_TLS_CA"] = str(self.tls.ca)
+            variables["CLUSTERBOOT_TLS_CERT"] = str(self.tls.cert)
+            variables["CLUSTERBOOT_TLS_KEY"] = str(self.tls.key)
         return variables
 
-    @property
-    def _certificates(self) -> Certificates:
-        return Certificates.inside(self.guardian.directory)
-
-    def wait(self, timeout: float) -> None:
+    def wait(self) -> None:
         """Wait until every server answers. A server whose random port was taken restarts on another port.
 
-        Raises NodeFailed if a server dies. Raises OutOfTime once `timeout` seconds have passed since the
+        Raises NodeFailed if a server dies. Raises OutOfTime once `seconds` have passed since the
         servers were started.
         """
         has_random_ports = self.first_port is None
@@ -279,7 +311,6 @@ class ThrowawayCluster:
                 self._start_on_another_port(index)
             return self._servers[index]  # a new object if the server was restarted above
 
-        self._deadline.seconds = timeout
         wait_for_servers(self._servers, check, self._deadline)
 
     def _probe(self, index: int) -> bool:
@@ -297,34 +328,74 @@ class ThrowawayCluster:
         status = self.guardian.server_exits[server.port]
         raise error_from([exited_problem(server, status)])
 
-    async def form(self, timeout: float, on_exchange: OnExchange | None = None) -> UpResult:
+    async def form(self, on_exchange: OnExchange | None = None) -> UpResult:
         """Form the cluster and return once it is Ready. Call `wait` first.
 
-        `timeout` counts from when the servers started. `on_exchange` is called for each command to a node.
-        Raises the same errors as `up`.
+        The time limit counts from when the servers started. `on_exchange` is called for each command to a
+        node. Raises the same errors as `up`.
         """
-        from clusterboot.core.up.up import UpRequest, up
+        from clusterboot.core.status import status
         from clusterboot.wire.client import Fleet
 
-        topology = self._write_topology()
-        credential = (None, self.password)  # no username, so the default user logs in
-        fleet = Fleet(topology, lambda node: credential, on_exchange=on_exchange)
+        fleet = Fleet(self.real_topology, lambda node: (None, self.password), on_exchange=on_exchange)
         try:
-            self._deadline.seconds = timeout
-            # The request has no `helper`, the process that would revert lowered settings if this process
-            # were killed. In that case, the guardian stops the servers anyway.
-            request = UpRequest(
-                topology,
-                fleet,
-                report=lambda _: None,
-                deadline=self._deadline,
-                boost=topology.boost,
-                local=True,
-            )
-            self.result = await up(request)
+            self.result = await self._up(fleet, self._deadline)
+        except OutOfTime as error:
+            # On a busy machine, it may be only this process that was late.
+            last_look = await status(self.real_topology, fleet, _LAST_LOOK_SECONDS)
+            if not last_look.ready:
+                # Replace the usual hint to rerun `up`, because the servers will be gone.
+                hint = "allow more time with --timeout" if self._deadline.expired else f"check {SETTINGS}"
+                headline, *reasons = error.problems
+                raise OutOfTime(headline.with_hint(hint), *reasons) from None
+            # Run `up` again for its result, and to revert any setting that is still lowered.
+            self.result = await self._up(fleet, Deadline(max(self.seconds, _DEFAULT_SECONDS)))
         finally:
             await fleet.close()
         return self.result
+
+    async def _up(self, fleet: Asker, deadline: Deadline) -> UpResult:
+        from clusterboot.core.up.up import UpRequest, up
+
+        # The request has no `helper`, the process that would revert lowered settings if this process were
+        # killed. In that case, the guardian stops the servers anyway.
+        topology = self.real_topology
+        request = UpRequest(
+            topology, fleet, report=lambda _: None, deadline=deadline, boost=topology.boost, local=True
+        )
+        return await up(request)
+
+    def start_over(self) -> None:
+        """Replace all servers with new, empty ones on the same ports, and wait until they answer.
+
+        Call `form` next. Raises NodeFailed if a server cannot start, and OutOfTime.
+        """
+        from clusterboot.local.own_servers import own_servers
+
+        self._deadline = Deadline(self.seconds)
+        servers = own_servers(self.file, self.real_topology, self.credentials)
+        own_by_server = dict(zip(self._servers, servers.values(), strict=True))
+
+        def if_running(server: Server) -> Server | None:
+            is_running = own_by_server[server].pid is not None or is_listening(*server.endpoint)
+            return server if is_running else None
+
+        def if_starting(server: Server) -> Server | None:
+            return server if own_by_server[server].is_starting() else None
+
+        for server in self._servers:
+            self.guardian.send("stop", server.port)
+        with suppress(OutOfTime):  # `check_ports` then names the port that is still in use
+            wait_for_servers(self._servers, if_running, Deadline(_EXIT_SECONDS))
+        for server, own in own_by_server.items():
+            remove_directory(str(server.directory))
+            try:
+                server.write_config()
+                own.check_ports()
+                own.start()
+            except OSError as error:
+                raise _directory_error(error) from None
+        wait_for_servers(self._servers, if_starting, self._deadline)
 
     def copy_logs(self, directory: Path) -> None:
         """Copy the servers' logs to `directory`, one file per node and without passwords. Raises OSError."""
@@ -336,8 +407,9 @@ class ThrowawayCluster:
             if (server.directory / LOG).exists():
                 (directory / f"{name}.log").write_text(read_log(server, offset=0), encoding="utf-8")
 
-    def _write_topology(self) -> Topology:
-        """Write the cluster's topology file, and return its topology."""
+    @cached_property
+    def real_topology(self) -> Topology:
+        """The topology with the servers' ports, which are final after `wait`. Its first use writes `file`."""
         from clusterboot.disk.topology_file import write
         from clusterboot.topology.writer import throwaway_yaml
 
@@ -348,12 +420,8 @@ class ThrowawayCluster:
             write(password_file, f"{self.password}\n", replace=False)
             password_file.chmod(0o600)
             auth = Auth(password_file=password_file)
-        tls = None
-        if self.tls:
-            files = self._certificates
-            tls = Tls(ca=files.ca, cert=files.cert, key=files.key)
         nodes = tuple(node._replace(auth=auth) for node in topology.nodes)
-        topology = topology._replace(nodes=nodes, tls=tls)
+        topology = topology._replace(nodes=nodes, tls=self.tls)
         write(self.file, throwaway_yaml(topology, auth), replace=False)
         return topology
 
@@ -377,8 +445,8 @@ class ThrowawayCluster:
             # Announce the host. A node learns its address from its peers, so the only node of a cluster would
             # otherwise give clients an empty host.
             defaults["cluster-announce-ip"] = HOST
-        if self.tls:
-            defaults.update(self._certificates.settings)
+        if self.security.uses_tls:
+            defaults.update(Certificates.inside(self.guardian.directory).settings)
         settings = merge_settings(defaults.items(), self.settings)
         return Server(
             name=f"{HOST}:{port}",
@@ -387,7 +455,7 @@ class ThrowawayCluster:
             directory=directory,
             settings=settings,
             password=self.password,
-            tls=self.tls,
+            tls=self.security.uses_tls,
         )
 
     def _start(self, index: int, server: Server) -> None:

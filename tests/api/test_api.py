@@ -67,7 +67,7 @@ def test_importing_the_package_imports_nothing_else():
         ({"port": 55531}, "use a first port from 1 to 55530"),
         ({"settings": ["maxmemory=1gb"]}, "settings must be a mapping"),
         ({"settings": {"save": ["60 1", "10 5"]}}, "save cannot be repeated"),
-        ({"settings": {"requirepass": "canary"}}, "the auth option sets a random password"),
+        ({"settings": {"requirepass": "canary"}}, "use password_env or password_file"),
         ({"auth": "canary"}, "must be True or False"),
         ({"server": "./nothing"}, "does not exist"),
     ],

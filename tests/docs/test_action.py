@@ -14,6 +14,7 @@ import redis
 
 from tests.conftest import need
 from tests.docs.pages import ACTION, INSTALL, UP
+from tests.harness.certs import Pki
 from tests.harness.cli import ROOT, clusterboot, environment, program
 from tests.harness.servers import any_kind, binary, ports_in_a_row
 
@@ -33,7 +34,8 @@ def run_step(step: dict[str, Any], folder: Path, **inputs: str) -> subprocess.Co
         "RUNNER_TRACKING_ID": f"github_{folder}",
     }
     for name, value in step["env"].items():
-        env[name] = re.sub(r"\$\{\{ inputs\.(\w+) \}\}", lambda match: values[match[1]], value)
+        value = value.replace("${{ github.action_path }}", str(ROOT))
+        env[name] = re.sub(r"\$\{\{ inputs\.([\w-]+) \}\}", lambda match: values[match[1]], value)
     (folder / "step.sh").write_text(step["run"])
     command = ["bash", "--noprofile", "--norc", "-eo", "pipefail", folder / "step.sh"]
     return subprocess.run(command, capture_output=True, text=True, env=env, timeout=180, check=False)
@@ -132,9 +134,33 @@ def test_tls_a_password_and_settings_reach_the_servers_and_the_outputs(tmp_path:
         clusterboot("down", tmp_path / f"clusterboot/ci-{port}.yaml")
 
 
+@pytest.mark.server
+def test_a_job_brings_its_own_password_and_certificates(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setenv("SECRET", "canary@1")
+    pki = Pki(tmp_path / "my tls")
+    cert, key = pki.issue("node")
+    port = ports_in_a_row(2)
+    inputs = {"primaries": "1", "port": str(port), "server": binary(need("redis70"))}
+    inputs |= {"password-env": "SECRET", "tls-ca": str(pki.ca), "tls-cert": str(cert), "tls-key": str(key)}
+    try:
+        done = run_step(UP, tmp_path, **inputs)
+        assert done.returncode == 0, done
+        assert done.stdout.startswith("::add-mask::canary@1\n::add-mask::canary%25401\n")
+        assert (done.stdout + done.stderr).count("canary") == 2
+        given = outputs(tmp_path)
+        assert given["password"] == "canary@1"
+        with redis.from_url(given["url"], ssl_ca_certs=str(pki.ca), ssl_check_hostname=False) as client:
+            assert client.set("key", 1)
+        assert clusterboot("fault", "restart", f"127.0.0.1:{port}", given["topology"]).exit == 0
+    finally:
+        clusterboot("down", tmp_path / f"clusterboot/ci-{port}.yaml")
+
+
 @pytest.mark.parametrize(
     ("inputs", "message"),
     [
+        ({"tls-ca": "ca.pem"}, "but tls-cert and tls-key are missing"),
+        ({"topology": "x.yaml", "password-env": "SECRET"}, "::error::with a topology"),
         ({"tls": "yes"}, "::error::tls and auth are true or false"),
         ({"config": "maxmemory 1gb"}, "::error::each line of config is NAME=VALUE"),
         (

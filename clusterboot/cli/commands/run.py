@@ -17,13 +17,12 @@ from clusterboot.cli.connect import ConnectOptions, read_with_deadline
 from clusterboot.cli.parameters import argument, timeout_option
 from clusterboot.cli.process import check_interrupted, run_async, set_output_timeout
 from clusterboot.cli.shell import Shell
-from clusterboot.errors import Interrupted, OutOfTime, usage_error
+from clusterboot.errors import Interrupted, usage_error
 
 if TYPE_CHECKING:
     from clusterboot.core.results import UpResult
     from clusterboot.testing.throwaway import ThrowawayCluster
     from clusterboot.topology import Topology
-    from clusterboot.wire.traffic import OnExchange
 
 
 @command("clusterboot run -- pytest -q", "clusterboot run --replicas 0 -- printenv REDIS_URL")
@@ -45,6 +44,17 @@ def run(
     ] = None,
     tls: Annotated[bool, flag("--tls", "Use TLS, with new certificates.")] = False,
     auth: Annotated[bool, flag("--auth", "Require a random password.")] = False,
+    password_env: Annotated[
+        str | None, option("--password-env", "Require the password in this environment variable.", "NAME")
+    ] = None,
+    password_file: Annotated[
+        Path | None, option("--password-file", "Require the password in this file.", "FILE")
+    ] = None,
+    tls_ca: Annotated[Path | None, option("--tls-ca", "Use TLS, with your own CA.", "FILE")] = None,
+    tls_cert: Annotated[
+        Path | None, option("--tls-cert", "The servers' certificate, from that CA.", "FILE")
+    ] = None,
+    tls_key: Annotated[Path | None, option("--tls-key", "The private key for --tls-cert.", "FILE")] = None,
     port: Annotated[
         int | None, option("--port", "Use consecutive ports. Default: any free ports.", "FIRST")
     ] = None,
@@ -61,7 +71,7 @@ def run(
 
     Give the command after '--'. The environment variables CLUSTERBOOT_NODES and REDIS_CLUSTER_NODES list the
     nodes (host:port,...), CLUSTERBOOT_URL and REDIS_URL hold a URL (redis://host:port), and
-    CLUSTERBOOT_TOPOLOGY names the cluster's topology file. --auth adds CLUSTERBOOT_PASSWORD, and --tls adds
+    CLUSTERBOOT_TOPOLOGY names the cluster's topology file. A password adds CLUSTERBOOT_PASSWORD, and TLS adds
     CLUSTERBOOT_TLS_CA, CLUSTERBOOT_TLS_CERT and CLUSTERBOOT_TLS_KEY.
 
     The cluster is removed afterward. 'run' exits with the command's exit status, or with 125 if clusterboot
@@ -71,6 +81,7 @@ def run(
     from clusterboot.local.binary import find_server
     from clusterboot.local.guardian_client import EXIT_FAILED
     from clusterboot.local.settings import with_module_paths
+    from clusterboot.testing.security import SecurityOptions
     from clusterboot.testing.throwaway import ThrowawayCluster, parse_settings, server_settings
 
     shell.ignore_env_default("output")
@@ -94,8 +105,23 @@ def run(
         working_directory = Path()
         config = with_module_paths(merged, [working_directory])
         binary = find_server(server or topology.servers.command, option="--server PATH")
+        security = SecurityOptions(
+            tls=tls,
+            auth=auth,
+            password_env=password_env,
+            password_file=password_file,
+            tls_ca=tls_ca,
+            tls_cert=tls_cert,
+            tls_key=tls_key,
+        )
         return ThrowawayCluster(
-            topology, binary, settings=config, tls=tls, auth=auth, first_port=port, runs_command=True
+            topology,
+            binary,
+            settings=config,
+            security=security,
+            timeout=timeout,
+            first_port=port,
+            runs_command=True,
         )
 
     def work() -> int:
@@ -103,15 +129,13 @@ def run(
             raise usage_error("no command was given.", "put it after '--': clusterboot run -- pytest -q")
         guardian_client.find_command(user_command[0])  # raises if it cannot be run
         cluster = new_cluster()
-        node_count = len(cluster.topology.nodes)
-        default_seconds = max(60.0, node_count)  # a second per node, but at least a minute
-        seconds = timeout or default_seconds
-        set_output_timeout(seconds_left=Deadline(seconds).remaining)
+        set_output_timeout(seconds_left=Deadline(cluster.seconds).remaining)
         with cluster:
             _note_ignored_security(shell, cluster)
             status = EXIT_FAILED  # an exception counts as a failed run for --keep-logs
             try:
-                result = _form(cluster, seconds, shell.on_exchange)
+                cluster.wait()
+                result = run_async(cluster.form(shell.on_exchange))
                 set_output_timeout(None)  # the timeout covers only forming the cluster
                 if info is not None:
                     _write_info(info, result, cluster)
@@ -147,11 +171,11 @@ def _cluster_shape(
 
 def _note_ignored_security(shell: Shell, cluster: ThrowawayCluster) -> None:
     """Tell the user if the topology file asks for TLS or a password, but the cluster runs without it."""
-    # `cluster.topology` has the file's settings. `cluster.tls` and `cluster.auth` come from --tls and --auth.
+    # `cluster.topology` has the file's settings. `cluster.tls` and `cluster.password` come from the options.
     ignored = []
     if cluster.topology.tls and not cluster.tls:
         ignored.append("tls")
-    if any(node.auth for node in cluster.topology.nodes) and not cluster.auth:
+    if any(node.auth for node in cluster.topology.nodes) and not cluster.password:
         ignored.append("auth")
     if ignored:
         options = join_words([f"--{key}" for key in ignored])
@@ -177,19 +201,6 @@ def _report_start_failure(shell: Shell, work: Callable[[], int]) -> int:
         message = f"stopped by {signal_name} before the command started; all servers have been stopped."
         without_hint = first._replace(message=message).with_hint(None)
         raise Interrupted(without_hint) from stopped
-
-
-def _form(cluster: ThrowawayCluster, seconds: float, on_exchange: OnExchange | None) -> UpResult:
-    """Wait until the servers answer, and form the cluster.
-
-    After a timeout, the usual hint is to rerun `up`. That hint is replaced, because the servers will be gone.
-    """
-    cluster.wait(seconds)
-    try:
-        return run_async(cluster.form(seconds, on_exchange))
-    except OutOfTime as error:
-        first, *reasons = error.problems
-        raise OutOfTime(first.with_hint("allow more time with --timeout"), *reasons) from error
 
 
 def _keep_logs(cluster: ThrowawayCluster, directory: Path) -> None:

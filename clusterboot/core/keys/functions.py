@@ -19,7 +19,7 @@ from clusterboot.wire.ask import Asker, as_text
 from clusterboot.wire.permissions import missing_permissions
 from clusterboot.wire.replies import Rejected, Reply, as_list, as_strings, explain_reply, raise_errors
 
-_FUNCTION_LIST = ("FUNCTION", "LIST", "WITHCODE")
+FUNCTION_LIST = ("FUNCTION", "LIST", "WITHCODE")
 
 
 class Library(NamedTuple):
@@ -37,16 +37,17 @@ async def read_libraries(fleet: Asker, view: View) -> Libraries:
     """Return a node's libraries, or an empty dict if FUNCTION is unknown or disabled. Raises NodeFailed."""
     if view.kind == "redis" and view.version.major < 7:
         return {}
-    [reply] = await fleet.ask(view.name, _FUNCTION_LIST)
+    [reply] = await fleet.ask(view.name, FUNCTION_LIST)
     if isinstance(reply, Rejected):
         problem = explain_reply(reply, view.name)
         if problem.cause is Cause.UNKNOWN_COMMAND:
             return {}
         raise NodeFailed(problem)
-    return dict(map(_parse_library, as_list(reply)))
+    return dict(map(parse_library, as_list(reply)))
 
 
-def _parse_library(entry: Reply) -> tuple[str, Library]:
+def parse_library(entry: Reply) -> tuple[str, Library]:
+    """Return the name and the library in one entry of the reply to `FUNCTION_LIST`."""
     fields = _fields(entry)
     function_names = set()
     for function in as_list(fields.get("functions")):

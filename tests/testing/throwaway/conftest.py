@@ -1,13 +1,16 @@
-"""Fixtures for tests of `clusterboot run`."""
+"""Fixtures for tests of `clusterboot run` and the pytest plugin."""
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from tests.harness.cli import ROOT
+from tests.testing.throwaway.plugin import LOAD
 from tests.testing.throwaway.traced_run import Running
 
 
@@ -31,3 +34,25 @@ def start(place: Path) -> Iterator[Callable[..., Running]]:
             run.kill()
         if run.process.stdout is not None and not run.process.stdout.closed:
             run.process.communicate()
+
+
+@pytest.fixture
+def run(pytester: pytest.Pytester, monkeypatch: pytest.MonkeyPatch) -> Callable[..., pytest.RunResult]:
+    """Run pytest in a separate process, as a user would, and treat every warning as an error."""
+    monkeypatch.setenv("PYTHONPATH", os.pathsep.join(filter(None, (str(ROOT), os.environ.get("PYTHONPATH")))))
+    folder = pytester.path / "tmp"
+    folder.mkdir()
+    monkeypatch.setenv("TMPDIR", str(folder))
+
+    def run(*args: str) -> pytest.RunResult:
+        result = pytester.runpytest_subprocess(
+            # Hypothesis takes longer to load than pytest.
+            *("-W", "error", "-p", "no:hypothesispytest"),
+            *LOAD,
+            *args,
+            timeout=900,
+        )
+        assert not list(folder.glob("clusterboot-run-*")), "a cluster outlived its pytest"
+        return result
+
+    return run

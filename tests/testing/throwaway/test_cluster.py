@@ -58,7 +58,7 @@ def test_a_server_whose_port_is_taken_starts_elsewhere(bus: int, monkeypatch: py
         monkeypatch.setattr(cluster, "free_ports", taken)
         with ThrowawayCluster(cluster.new_topology(2, 0), find_server(binary(any_kind()))) as throwaway:
             addresses = throwaway.addresses
-            throwaway.wait(20)
+            throwaway.wait()
             assert throwaway.addresses[0] != addresses[0]
             assert throwaway.addresses[1] == addresses[1]
             for address in throwaway.addresses:
@@ -71,7 +71,7 @@ def test_a_server_whose_port_is_taken_starts_elsewhere(bus: int, monkeypatch: py
 def test_servers_that_refuse_a_bus_without_tls_start_again_with_the_setting_for_it() -> None:
     server = find_server(binary(need("redis812")))
     with ThrowawayCluster(cluster.new_topology(3, 0), server) as throwaway:
-        throwaway.wait(20)
+        throwaway.wait()
         assert [call(address, "PING") for address in throwaway.addresses] == ["PONG"] * 3
 
 

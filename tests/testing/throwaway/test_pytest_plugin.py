@@ -21,6 +21,7 @@ from clusterboot import pytest_plugin
 from clusterboot.api.fixture import FixtureLock, FixtureOptions, ready_cluster
 from clusterboot.errors import ClusterbootError, Refused
 from clusterboot.pytest_plugin import RedisCluster
+from clusterboot.testing.security import SecurityOptions
 from tests.conftest import need
 from tests.harness.certs import Pki
 from tests.harness.cli import ROOT, clusterboot
@@ -33,28 +34,6 @@ pytestmark = pytest.mark.server
 
 TWO = ("--dist=each", "--tx=2*popen")
 Run = Callable[..., pytest.RunResult]
-
-
-@pytest.fixture
-def run(pytester: pytest.Pytester, monkeypatch: pytest.MonkeyPatch) -> Run:
-    """Run pytest in a separate process, as a user would, and treat every warning as an error."""
-    monkeypatch.setenv("PYTHONPATH", os.pathsep.join(filter(None, (str(ROOT), os.environ.get("PYTHONPATH")))))
-    folder = pytester.path / "tmp"
-    folder.mkdir()
-    monkeypatch.setenv("TMPDIR", str(folder))
-
-    def run(*args: str) -> pytest.RunResult:
-        result = pytester.runpytest_subprocess(
-            # Hypothesis takes longer to load than pytest.
-            *("-W", "error", "-p", "no:hypothesispytest"),
-            *LOAD,
-            *args,
-            timeout=300,
-        )
-        assert not list(folder.glob("clusterboot-run-*")), "a cluster outlived its pytest"
-        return result
-
-    return run
 
 
 def test_each_process_has_a_cluster_that_clean_tests_find_empty(pytester: pytest.Pytester, run: Run) -> None:
@@ -206,10 +185,15 @@ def test_without_a_server_the_error_says_how_to_install_one(
     [
         ({"primaries": "0"}, "nodes from 0 primaries with 1 replica each"),
         ({"primaries": "three"}, "redis-cluster-primaries must be a number, not 'three'"),
+        ({"timeout": "1m"}, "redis-cluster-timeout must be a number of seconds"),
+        ({"config": ["requirepass=x"]}, "use --redis-cluster-password-env"),
         ({"server": "./nothing"}, "the server ./nothing does not exist"),
         ({"topology": "none.yaml"}, "there is no such file"),
         ({"topology": "x", "replicas": "1"}, "with a topology, the fixture does not start any servers"),
-        ({"topology": "x", "tls": True}, "with a topology, the fixture does not start any servers"),
+        (
+            {"topology": "x", "security": SecurityOptions(tls=True)},
+            "with a topology, the fixture does not start any servers",
+        ),
         ({"config": ["maxmemory 1gb"]}, "redis_cluster_config expects NAME=VALUE"),
     ],
 )

@@ -1,0 +1,72 @@
+"""What a test suite has set up on its servers besides keys: libraries, settings and users. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Literal, NamedTuple
+
+from clusterboot.wire.replies import Command
+
+
+class Item(NamedTuple):
+    """A function library, a setting or an ACL user."""
+
+    kind: Literal["library", "setting", "user"]
+    name: str
+
+
+Setup = Mapping[Item, str]
+"""A server's items, each with its code, its value or its rules."""
+Setups = Mapping[str, Setup]
+"""The setup of each node, by name."""
+
+
+def with_changes(setup: Setup, before: Setup, after: Setup) -> Setup:
+    """Return `setup` with the changes that lead from `before` to `after`."""
+    deleted = before.keys() - after.keys()
+    kept = {item: value for item, value in setup.items() if item not in deleted}
+    return kept | dict(after.items() - before.items())
+
+
+def updated(known: Setups, survivors: Setups) -> Setups:
+    """Return the setups that the nodes should have, now that the `survivors` have been read again.
+
+    The other nodes are down, or have restarted. They get each change that all survivors have made, because
+    the suite has probably sent it to every node.
+    """
+    if not survivors:
+        return known
+    deleted = set.intersection(*(known[name].keys() - setup.keys() for name, setup in survivors.items()))
+    written = set.intersection(*(setup.items() - known[name].items() for name, setup in survivors.items()))
+    setups = dict(survivors)
+    for name in known.keys() - survivors.keys():
+        kept = {item: value for item, value in known[name].items() if item not in deleted}
+        setups[name] = kept | dict(written)
+    return setups
+
+
+def commands_for(name: str, wanted: Setups, current: Setup, *, is_primary: bool) -> Iterator[Command]:
+    """Yield the commands that give a restarted node its setup.
+
+    Libraries come first and users last, because a setting or a user's rules may forbid the other commands.
+    """
+    if is_primary:  # a replica gets the libraries of its primary
+        # Take them from all nodes, because CLUSTER RESET deletes those of a replica. The node's own win.
+        libraries: dict[str, str] = {}
+        for setup in (*wanted.values(), wanted[name]):
+            libraries |= _of_kind("library", setup)
+        for _, code in libraries.items() - _of_kind("library", current).items():
+            yield ("FUNCTION", "LOAD", "REPLACE", code)
+    missing = dict(wanted[name].items() - current.items())
+    for setting, value in sorted(_of_kind("setting", missing).items()):
+        yield ("CONFIG", "SET", setting, value)
+    for user in _of_kind("user", current).keys() - _of_kind("user", wanted[name]).keys():
+        yield ("ACL", "DELUSER", user)
+    users = _of_kind("user", missing)
+    for user in sorted(users, key=lambda user: user == "default"):
+        reset = ["reset"] if Item("user", user) in current else []
+        yield ("ACL", "SETUSER", user, *reset, "resetchannels", *users[user].split(" "))
+
+
+def _of_kind(kind: str, setup: Setup) -> dict[str, str]:
+    return {item.name: value for item, value in setup.items() if item.kind == kind}

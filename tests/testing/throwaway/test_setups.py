@@ -1,0 +1,28 @@
+"""Which libraries, settings and users a restarted server gets."""
+
+from clusterboot.testing.setups import Item, commands_for, updated, with_changes
+
+HZ = Item("setting", "hz")
+ANN = Item("user", "ann")
+SHOP = Item("library", "shop")
+
+
+def test_a_node_that_is_down_follows_only_changes_that_all_others_have_made():
+    old = {HZ: "10", ANN: "on"}
+    survivors = {"a": {HZ: "20", SHOP: "code"}, "b": {HZ: "10", SHOP: "code"}}
+    assert updated(dict.fromkeys("abc", old), survivors) == survivors | {"c": {HZ: "10", SHOP: "code"}}
+    assert updated({"a": old}, {}) == {"a": old}
+
+
+def test_what_was_set_up_after_a_restart_is_added():
+    original = {HZ: "10", ANN: "on"}
+    merged = with_changes({HZ: "20", ANN: "on"}, before=original, after={HZ: "10", SHOP: "code"})
+    assert merged == {HZ: "20", SHOP: "code"}
+
+
+def test_only_a_primary_loads_libraries_and_the_default_user_comes_last():
+    wanted = {"a": {Item("user", "default"): "on -acl", ANN: "on", HZ: "20"}, "b": {SHOP: "code"}}
+    commands = list(commands_for("a", wanted, {HZ: "10"}, is_primary=True))
+    assert [command[2] for command in commands] == ["REPLACE", "hz", "ann", "default"]
+    assert list(commands_for("a", wanted, {HZ: "10"}, is_primary=False)) == commands[1:]
+    assert list(commands_for("b", wanted, wanted["b"], is_primary=True)) == []
