@@ -13,6 +13,8 @@ from pathlib import Path
 import pytest
 from redis.cluster import RedisCluster
 
+from tests.harness.certs import Pki
+from tests.harness.marked import wait_until
 from tests.harness.servers import Servers
 
 ROOT = Path(__file__).parents[2]
@@ -106,6 +108,22 @@ def test_compose_starts_restarts_and_removes_a_cluster(
     assert containers() == []
 
 
+@pytest.fixture(scope="module")
+def image() -> str:
+    """The image of the target `cluster`."""
+    image = f"{PROJECT}-cluster"
+    # podman's own image format has no health checks.
+    run(
+        ENGINE,
+        "build",
+        *(["--format=docker"] * (ENGINE == "podman")),
+        "--target=cluster",
+        f"--tag={image}",
+        ".",
+    )
+    return image
+
+
 def wait_until_healthy(container: str) -> None:
     deadline = time.monotonic() + 60
     while run(ENGINE, "inspect", "--format={{.State.Health.Status}}", container) != "healthy\n":
@@ -127,17 +145,8 @@ def wait_until_healthy(container: str) -> None:
         ),
     ],
 )
-def test_one_container_is_a_cluster_for_clients_on_the_host(variables, host, first, count) -> None:
-    image, ports = f"{PROJECT}-cluster", f"{first}-{first + count - 1}"
-    # podman's own image format has no health checks.
-    run(
-        ENGINE,
-        "build",
-        *(["--format=docker"] * (ENGINE == "podman")),
-        "--target=cluster",
-        f"--tag={image}",
-        ".",
-    )
+def test_one_container_is_a_cluster_for_clients_on_the_host(image, variables, host, first, count) -> None:
+    ports = f"{first}-{first + count - 1}"
     options = [f"--env=CLUSTERBOOT_{name}={value}" for name, value in variables.items()]
     options += [f"--publish=127.0.0.1:{ports}:{ports}", image, "--set", "maxmemory=64mb"]
     container = run(ENGINE, "run", "--detach", *options).strip()
@@ -162,5 +171,46 @@ def test_one_container_is_a_cluster_for_clients_on_the_host(variables, host, fir
             assert run(ENGINE, "inspect", "--format={{.State.ExitCode}}", container) == "0\n"
             assert f"Ready: {host}:{first}," in run(ENGINE, "logs", container)
             run(ENGINE, "start", container)
+    finally:
+        run(ENGINE, "rm", "--force", container)
+
+
+@pytest.mark.parametrize("own", [False, True], ids=["new", "own"])
+def test_the_container_has_tls_a_password_and_a_health_check_that_sees_an_outage(
+    image, own, tmp_path
+) -> None:
+    arguments = [image, "--tls", "--auth"]
+    if own:
+        Pki(tmp_path).issue("node", names=["localhost"])
+        run("chmod", "-R", "a+rX", str(tmp_path))
+        options = (
+            "--password-env SECRET --tls-ca /tls/ca.pem --tls-cert /tls/node.pem --tls-key /tls/node.key"
+        )
+        arguments = ["--env=SECRET= a $b\\c", f"--env=CLUSTERBOOT_OPTIONS={options}"]
+        arguments += [f"--volume={tmp_path}:/tls:ro", image, "--set", "tls-auth-clients=yes"]
+    container = run(ENGINE, "run", "--detach", "--publish=127.0.0.1:7001-7006:7001-7006", *arguments).strip()
+    inside = (ENGINE, "exec", container)
+
+    def health() -> int:
+        return subprocess.run([*inside, "sh", "/usr/local/bin/health.sh"], capture_output=True).returncode
+
+    try:
+        wait_until_healthy(container)
+        assert run(*inside, "id", "-u") == "10001\n"
+        assert run(*inside, "valkey-cli", "--version").startswith("valkey-cli 9.")
+        login = {"ssl": True, "ssl_ca_certs": str(tmp_path / "ca.pem")}
+        if own:
+            login |= {"password": " a $b\\c", "ssl_check_hostname": False}
+            login |= {"ssl_certfile": str(tmp_path / "node.pem"), "ssl_keyfile": str(tmp_path / "node.key")}
+        else:
+            (tmp_path / "ca.pem").write_text(run(*inside, "cat", "/tmp/cluster/ca.pem"))
+            login["password"] = run(*inside, "cat", "/tmp/cluster/password").strip()
+        with RedisCluster(host="127.0.0.1", port=7001, **login) as client:
+            assert all(client.set(key, 1) for key in "abc")
+        for node in ("127.0.0.1:7006", "127.0.0.1:7001"):
+            run(*inside, "clusterboot", "fault", "kill", node)
+            wait_until(lambda: health() == 1, "the check fails")
+            run(*inside, "clusterboot", "fault", "heal")
+            assert health() == 0
     finally:
         run(ENGINE, "rm", "--force", container)

@@ -98,7 +98,8 @@ if timeout 10 podman manifest inspect redis:8 >/dev/null 2>&1 && podman pull --q
     podman build --quiet --format docker --target cluster .
 else
     echo "No registry answers: the images are stand-ins. Their size does not include Python and its packages."
-    stand_in() { podman build --quiet --layers=false --tag "$1" --file - /run/empty >/dev/null; }
+    stand_in() { podman build --quiet --layers=false --tag "$1" --file - "${2:-/run/empty}" >/dev/null; }
+    base_of() { sed -n "s/^FROM \(.*\) AS $1\$/\1/p" Dockerfile; }
     server() {
         stand_in "$1" <<END
 FROM scratch
@@ -110,15 +111,25 @@ END
     }
     server redis:8 /redis
     server valkey/valkey:9 /valkey
-    stand_in "$(sed -n 's/^FROM \(.*\) AS build/\1/p' Dockerfile)" <<'END'
+    stand_in "$(base_of build)" <<'END'
 FROM scratch
-ENV PYTHONPATH=/packages LD_LIBRARY_PATH=/python/lib
+ENV PATH=/usr/local/bin:/usr/bin:/bin PYTHONPATH=/packages LD_LIBRARY_PATH=/python/lib
 # A clone below /tmp brings that folder.
 RUN mkdir -p /tmp && chmod 1777 /tmp && /python/bin/python3 -m venv --without-pip /usr/local
 RUN echo 'exec python3 -m pip "$@" --no-index --no-build-isolation' >/usr/local/bin/pip
 RUN echo 'echo "$4:x:$3:$3::/home/$4:/bin/sh" >>/etc/passwd; mkdir -p /home/$4' >/usr/local/bin/adduser
-RUN echo 'ln -s /valkey/valkey-server /usr/local/bin' >/usr/local/bin/apk
-RUN chmod +x /usr/local/bin/pip /usr/local/bin/adduser /usr/local/bin/apk
+RUN chmod +x /usr/local/bin/pip /usr/local/bin/adduser && ln -s adduser /usr/local/bin/useradd
+END
+    podman tag "$(base_of build)" "$(base_of cluster)"
+    # The Valkey is the real one. The Dockerfile's own line installs it here, where the channel can be reached.
+    command -v micromamba >/dev/null || untested "Without a registry, this needs micromamba."
+    unshare --mount sh -ec "mount -t tmpfs tmpfs /opt
+        $(sed -n 's/^RUN \(micromamba .*\)/\1/p' Dockerfile) --root-prefix /run/mamba
+        cp -a /opt /run/opt"
+    stand_in "$(base_of valkey)" /run/opt <<'END'
+FROM scratch
+COPY . /opt
+RUN mkdir -p /usr/local/bin && ln -s /bin/true /usr/local/bin/micromamba
 END
 fi
 
