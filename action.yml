@@ -112,7 +112,7 @@ runs:
         SERVER: ${{ inputs.server }}
         CONFIG: ${{ inputs.config }}
         TLS: ${{ inputs.tls }}
-        AUTH: ${{ inputs.auth }}
+        WITH_AUTH: ${{ inputs.auth }}
         PASSWORD_ENV: ${{ inputs.password-env }}
         PASSWORD_FILE: ${{ inputs.password-file }}
         TLS_CA: ${{ inputs.tls-ca }}
@@ -121,7 +121,7 @@ runs:
         SOURCE: ${{ github.action_path }}
       run: |
         start=() private= login=
-        [[ ${TLS:=false},${AUTH:=false} =~ ^(true|false),(true|false)$ ]] || {
+        [[ ${TLS:=false},${WITH_AUTH:=false} =~ ^(true|false),(true|false)$ ]] || {
           echo "::error::tls and auth are true or false"
           exit 2
         }
@@ -164,7 +164,7 @@ runs:
         elif [[ -n $SERVER ]]; then
           echo "::error::name the server in the topology: servers: {command: …}"
           exit 2
-        elif [[ -n $CONFIG$PASSWORD_ENV$PASSWORD_FILE$TLS_CA$TLS_CERT$TLS_KEY || $TLS == true || $AUTH == true ]]; then
+        elif [[ -n $CONFIG$PASSWORD_ENV$PASSWORD_FILE$TLS_CA$TLS_CERT$TLS_KEY || $TLS == true || $WITH_AUTH == true ]]; then
           echo "::error::with a topology, set servers.config, tls and auth in that file"
           exit 2
         fi

@@ -175,8 +175,10 @@ def _clean_early(config: pytest.Config) -> None:
 
     If such a fixture failed on a broken cluster, so would all tests that use it.
     """
-    cluster = config.stash.get(_LAST_CLEANED, None)
-    if cluster is None or not cluster.environment or not config.stash[_AWAITS_CLEANING]:
+    session = config.stash.get(_SESSION, None)
+    # There is no session if the suite has replaced the fixture `redis_cluster`.
+    cluster = session.cluster if session else config.stash.get(_LAST_CLEANED, None)
+    if cluster is None or not cluster.environment or not config.stash.get(_AWAITS_CLEANING, False):
         return
     from clusterboot.errors import ClusterbootError
 

@@ -78,7 +78,7 @@ def _security_options(inputs: Mapping[str, str]) -> SecurityOptions:
 
     return SecurityOptions(
         tls=inputs["TLS"] == "true",
-        auth=inputs["AUTH"] == "true",
+        auth=inputs["WITH_AUTH"] == "true",
         password_env=inputs["PASSWORD_ENV"] or None,
         password_file=path("PASSWORD_FILE"),
         tls_ca=path("TLS_CA"),

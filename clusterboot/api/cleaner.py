@@ -19,15 +19,15 @@ from clusterboot.testing.faults.fault import Fault, apply_fault
 from clusterboot.testing.flush import flush
 from clusterboot.testing.pending_failovers import PendingFailovers
 from clusterboot.testing.setup_keeper import SetupKeeper
+from clusterboot.testing.setups import rolled_back
 from clusterboot.testing.throwaway import ThrowawayCluster
 from clusterboot.wire.ask import Asker
 
-# An attempt to heal gets this share of the timeout, because starting again takes only seconds. Some damage
-# would take a minute to heal, such as CLUSTER FORGET.
-_HEALING_SHARE = 0.1
+# Healing gets a second per node, but at least this many, because starting again takes only seconds. Some
+# damage would take a minute to heal, such as CLUSTER FORGET.
 _MIN_HEALING_SECONDS = 6.0
+_FIRST_FLUSH_SECONDS = 1.0
 _STARTED_AGAIN = "the test cluster could not be healed, so it was started again on the same ports, with {}."
-
 # The cleaners of all running throwaway clusters, by topology file. Each cluster needs one, because a suite
 # may replace the fixture `redis_cluster` with a `throwaway_cluster` of its own.
 CLEANERS: dict[Path, Cleaner] = {}
@@ -41,30 +41,39 @@ class Cleaner:
         self._topology = servers.real_topology
         self._keeper = SetupKeeper(self._topology.names)
         self._failovers = PendingFailovers(servers.logs)
-        self._healing_seconds = max(_MIN_HEALING_SECONDS, _HEALING_SHARE * servers.seconds)
+        self._healing_seconds = max(_MIN_HEALING_SECONDS, len(self._topology.nodes))
         self._run(self._keeper.start)
         self._last_working_setups = self._keeper.original
         self._starting_again_helps = True
+        self._was_cut_short = False
 
     def clean(self) -> str | None:
         """Clean the cluster. If it had to be started again, return a notice. Raises ClusterbootError."""
+        # If pytest-timeout has interrupted the last attempt, it would interrupt the same attempt again.
+        attempt = self._retry if self._was_cut_short else self._repair
+        self._was_cut_short = True
         notice = None
         try:
-            self._run(self._repair)
+            self._run(attempt)
         except ClusterbootError:
             if not self._starting_again_helps:
                 raise
             notice = self._start_again()
         self._starting_again_helps = True
+        self._was_cut_short = False
         self._last_working_setups = self._keeper.wanted
         return notice
 
     def _start_again(self) -> str:
-        # A test may have broken the cluster with a setting, such as min-replicas-to-write.
+        # A test may have broken the cluster with a setting such as maxmemory, or with a user's rules.
+        latest = self._keeper.wanted
+        working = self._last_working_setups
+        both = ("setting", "user")
         choices = {
-            "its libraries, settings and users": self._keeper.wanted,
-            "the libraries, settings and users of the last clean cluster": self._last_working_setups,
-            "none of the libraries, settings and users that the tests had added": self._keeper.original,
+            "its libraries, settings and users": latest,
+            "the settings of the last clean cluster": rolled_back(latest, working, ["setting"]),
+            "the settings and users of the last clean cluster": rolled_back(latest, working, both),
+            "its original settings and users": rolled_back(latest, self._keeper.original, both),
         }
         tried = []
         for description, setups in choices.items():
@@ -88,19 +97,25 @@ class Cleaner:
 
     async def _repair(self, fleet: Asker) -> None:
         await self._failovers.wait()
-        try:
-            await self._heal_and_flush(fleet)
-        except ClusterbootError:
-            # Try once more, after a flush in case the memory is full. The cluster may also have become Ready
-            # a moment too late, or a server that the test shut down may have exited only now.
-            with suppress(ClusterbootError, TimeoutError):
-                async with Deadline(self._healing_seconds).enforced():
-                    await flush(fleet, running_names(self._own_servers()))
-            await self._heal_and_flush(fleet)
-
-    async def _heal_and_flush(self, fleet: Asker) -> None:
         setup_may_differ = await self._keeper.read_changes(fleet, running_names(self._own_servers()))
-        deadline = Deadline(self._healing_seconds)
+        try:
+            await self._heal_and_flush(fleet, self._healing_seconds, setup_may_differ=setup_may_differ)
+        except ClusterbootError:
+            await self._retry(fleet)
+
+    async def _retry(self, fleet: Asker) -> None:
+        """Try briefly once more.
+
+        The cluster may have become Ready a moment too late, or a server that a test shut down may have exited
+        only now. If its memory is full, it needs the flush first.
+        """
+        with suppress(ClusterbootError, TimeoutError):
+            async with Deadline(_FIRST_FLUSH_SECONDS).enforced():
+                await flush(fleet, running_names(self._own_servers()))
+        await self._heal_and_flush(fleet, self._healing_seconds / 2, setup_may_differ=True)
+
+    async def _heal_and_flush(self, fleet: Asker, seconds: float, *, setup_may_differ: bool) -> None:
+        deadline = Deadline(seconds)
         servers = self._servers
         healed = await apply_fault(
             Fault("heal"), servers.file, self._topology, servers.credentials, fleet, deadline
@@ -123,7 +138,7 @@ class Cleaner:
         return own_servers(self._servers.file, self._topology, self._servers.credentials)
 
     def _run(self, work: Callable[[Asker], Awaitable[None]]) -> None:
-        # Leave time for the three limited steps of `_repair`.
+        # Leave time for the limited steps of `_repair`.
         deadline = Deadline(self._servers.seconds + 3 * self._healing_seconds)
         access = Access(self._topology, self._servers.credentials, deadline)
         run_blocking(access.with_fleet(work, on_exchange=None))

@@ -38,6 +38,7 @@ class TrackedClient:
     def __init__(self, create: Callable[..., Any], options: dict[str, Any]) -> None:
         """Make the client, by calling `create` with `options`."""
         self.owner = _owners[-1] if _owners else None
+        self.thread = threading.current_thread()
         self.client: Any = None
         users_callback = options.get("redis_connect_func")
 
@@ -85,4 +86,5 @@ def disconnect_finished() -> None:
     for tracked in _connected.copy():
         if tracked.owner and tracked.owner.has_finished:
             # A subscriber or a worker would crash if its connection were closed while it reads.
-            tracked.disconnect(only_idle=tracked.owner.has_left_threads)
+            is_from_worker = tracked.thread.is_alive() and tracked.thread is not threading.current_thread()
+            tracked.disconnect(only_idle=is_from_worker or tracked.owner.has_left_threads)

@@ -120,6 +120,7 @@ def throwaway_cluster(
             raise usage_error("tls and auth must be True or False.", hint)
         lines = [] if settings is None else list(setting_lines(settings))
         limits = time_limits(timeout)
+        optional_path("server", server)  # only to check it, because a Path would lose a leading "./"
         security = SecurityOptions(
             tls=tls,
             auth=auth,

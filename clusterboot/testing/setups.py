@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Container, Iterator, Mapping
 from typing import Literal, NamedTuple
 
 from clusterboot.wire.replies import Command
@@ -31,17 +31,31 @@ def with_changes(setup: Setup, before: Setup, after: Setup) -> Setup:
 def updated(known: Setups, survivors: Setups) -> Setups:
     """Return the setups that the nodes should have, now that the `survivors` have been read again.
 
-    The other nodes are down, or have restarted. They get each change that all survivors have made, because
-    the suite has probably sent it to every node.
+    The other nodes are down, or have restarted. Such a node gets a change if all survivors that had the same
+    value have made that change, because the suite has probably sent it to this node too.
     """
-    if not survivors:
-        return known
-    deleted = set.intersection(*(known[name].keys() - setup.keys() for name, setup in survivors.items()))
-    written = set.intersection(*(setup.items() - known[name].items() for name, setup in survivors.items()))
+    items = {item for setup in (*known.values(), *survivors.values()) for item in setup}
     setups = dict(survivors)
     for name in known.keys() - survivors.keys():
-        kept = {item: value for item, value in known[name].items() if item not in deleted}
-        setups[name] = kept | dict(written)
+        setup = {}
+        for item in items:
+            value = known[name].get(item)
+            new_values = {survivors[peer].get(item) for peer in survivors if known[peer].get(item) == value}
+            if len(new_values) == 1:
+                [value] = new_values
+            if value is not None:
+                setup[item] = value
+        setups[name] = setup
+    return setups
+
+
+def rolled_back(latest: Setups, earlier: Setups, kinds: Container[str]) -> Setups:
+    """Return the `latest` setups, but with the `earlier` items of these kinds."""
+    setups = {}
+    for name, setup in latest.items():
+        kept = {item: value for item, value in setup.items() if item.kind not in kinds}
+        restored = {item: value for item, value in earlier[name].items() if item.kind in kinds}
+        setups[name] = kept | restored
     return setups
 
 

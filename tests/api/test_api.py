@@ -69,6 +69,7 @@ def test_importing_the_package_imports_nothing_else():
         ({"settings": {"save": ["60 1", "10 5"]}}, "save cannot be repeated"),
         ({"settings": {"requirepass": "canary"}}, "use password_env or password_file"),
         ({"auth": "canary"}, "must be True or False"),
+        ({"server": 1}, "server must be the path"),
         ({"server": "./nothing"}, "does not exist"),
     ],
 )

@@ -212,7 +212,7 @@ def shell(script: str, folder: Path) -> str:
     program(folder / "valkey-server", f'exec {binary("valkey91")} "$@"')
     program(folder / "pytest", f'exec "{sys.executable}" -m pytest {" ".join(LOAD)} -W error "$@"')
     failover_test, *examples = blocks(PAGES["faults"], "python")
-    (folder / "test_orders.py").write_text(blocks(PAGES["testing"], "python")[0] + failover_test)
+    (folder / "test_orders.py").write_text("".join(blocks(PAGES["testing"], "python")) + failover_test)
     (folder / "examples.py").write_text("".join(examples))
     env = environment() | {"PATH": f"{folder}:{os.environ['PATH']}"}
     command = ["sh", "-ec", re.sub(r"^pipx? install .*$", "", script, flags=re.MULTILINE)]
@@ -247,7 +247,7 @@ def test_the_picture_in_the_readme_shows_the_result_of_the_console_example(theme
     ("script", "expected"),
     [
         (next(block for block in blocks(README, "sh") if "--spawn" in block), "● Ready in "),
-        (next(block for block in blocks(PAGES["testing"], "sh") if "\npytest\n" in block), "2 passed"),
+        (next(block for block in blocks(PAGES["testing"], "sh") if "\npytest\n" in block), "3 passed"),
         (f'"{sys.executable}" -W error examples.py', "127.0.0.1:"),
         (blocks(PAGES["testing"], "sh")[0], ",127.0.0.1:"),
         (blocks(PAGES["faults"], "sh")[0], "\n127.0.0.1:"),

@@ -1,10 +1,12 @@
 """No test with `clean_redis_cluster` suffers from what an earlier test did."""
 
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 
 import clusterboot
+from clusterboot.api import cleaner, clients
 from clusterboot.api.fixture import clean
 from clusterboot.local import process
 from tests.conftest import need
@@ -157,3 +159,55 @@ def test_on_macos_a_harmless_test_starts_ps_three_times(monkeypatch):
         clean(cluster)
         assert cluster.client().set("key", 1)
         assert started == ["ps"] * 3
+
+
+def test_harm_before_the_first_cleaning_costs_neither_users_nor_a_wider_fixture(pytester, run):
+    pytester.makepyfile(
+        """
+        import pytest
+
+        @pytest.fixture(scope="module")
+        def order(redis_cluster):
+            assert redis_cluster.client().set("order", 1)
+
+        def test_first(redis_cluster):
+            redis_cluster.client().acl_setuser("ann")
+            redis_cluster.client().config_set("maxmemory", 1)
+
+        def test_second(order, clean_redis_cluster):
+            assert "ann" in clean_redis_cluster.client().acl_users()
+        """
+    )
+    shape = ("--redis-cluster-primaries=1", "--redis-cluster-replicas=0")
+    run(f"--redis-cluster-server={binary(any_kind())}", *shape).assert_outcomes(passed=2)
+
+
+def test_a_cleaning_that_was_interrupted_does_not_take_as_long_again(monkeypatch):
+    real = cleaner.apply_fault
+    limits = []
+
+    async def interrupt_once(*arguments):
+        limits.append(arguments[-1].seconds)
+        if len(limits) == 1:
+            pytest.fail("Timeout")
+        return await real(*arguments)
+
+    monkeypatch.setattr(cleaner, "apply_fault", interrupt_once)
+    with clusterboot.throwaway_cluster(1, 0, binary(any_kind()), timeout=600) as cluster:
+        with pytest.raises(pytest.fail.Exception):
+            clean(cluster)
+        assert (clean(cluster), clean(cluster)) == (None, None)
+    assert limits == [6, 3, 6]
+
+
+def test_a_thread_that_is_older_than_the_test_keeps_its_subscription():
+    with clusterboot.throwaway_cluster(1, 0, binary(any_kind())) as cluster, ThreadPoolExecutor(1) as worker:
+        worker.submit(print).result()
+        test = clients.Owner()
+        with clients.owned_by(test):
+            subscriber = worker.submit(cluster.client).result().pubsub()
+        subscriber.subscribe("news")
+        assert subscriber.get_message(timeout=60)
+        test.finish()
+        clients.disconnect_finished()
+        assert call(cluster.nodes[0], "PUBLISH", "news", "tea") == 1

@@ -26,3 +26,10 @@ def test_only_a_primary_loads_libraries_and_the_default_user_comes_last():
     assert [command[2] for command in commands] == ["REPLACE", "hz", "ann", "default"]
     assert list(commands_for("a", wanted, {HZ: "10"}, is_primary=False)) == commands[1:]
     assert list(commands_for("b", wanted, wanted["b"], is_primary=True)) == []
+
+
+def test_what_was_undone_on_the_other_primaries_does_not_come_back():
+    primary = {HZ: "20", ANN: "on"}
+    replica = {HZ: "10"}
+    known = {"a": primary, "b": primary, "c": replica}
+    assert updated(known, {"b": replica, "c": replica})["a"] == replica
