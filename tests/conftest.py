@@ -40,6 +40,9 @@ if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:
 # The user's options. The other CLUSTERBOOT_ variables configure the tests.
 for _name in ("OUTPUT", "TIMEOUT", "QUIET", "VERBOSE", "DEBUG", "WAIT", "LOG"):
     os.environ.pop(f"CLUSTERBOOT_{_name}", None)
+# On GitHub, commands would print annotations and fill the job's summary.
+for _name in ("GITHUB_ACTIONS", "GITHUB_STEP_SUMMARY"):
+    os.environ.pop(_name, None)
 
 # By default, Hypothesis fails a test whose examples are slow, as they are on a busy machine.
 settings.register_profile("untimed", deadline=None, suppress_health_check=[HealthCheck.too_slow])

@@ -216,4 +216,6 @@ def _read_ps(pids: Collection[int]) -> dict[int, _Status]:
 def _command_output(*command: str) -> str:
     # Use a fixed locale and time zone, because the output is compared across runs.
     env = {**os.environ, "LC_ALL": "C", "TZ": "UTC"}
+    # Use the system's own programs. A short PATH, as in cron, does not have sysctl.
+    env["PATH"] = "/bin:/usr/bin:/sbin:/usr/sbin"
     return subprocess.run(command, capture_output=True, text=True, env=env, check=False).stdout.strip()

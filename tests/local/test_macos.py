@@ -53,6 +53,11 @@ def test_one_ps_tells_running_paused_and_exited_processes_apart(programs):
     assert programs == ["ps"]
 
 
+def test_processes_are_found_without_a_path(monkeypatch):
+    monkeypatch.setenv("PATH", "/nowhere")
+    assert process.identify(os.getpid(), Path()) is not None
+
+
 def test_a_start_time_keeps_the_spacing_that_records_have(monkeypatch):
     output = "812 Ss   Fri Jan  1 09:05:00 2027    \n90210 T+   Thu Dec 31 23:59:59 2026"
     monkeypatch.setattr(process, "_command_output", lambda *_: output)
