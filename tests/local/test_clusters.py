@@ -608,6 +608,8 @@ def sleeper(tmp_path: Path) -> Iterator[Process]:
 def test_a_process_with_its_pid_is_left_alone(
     forged: dict[str, str], file: Path, sleeper: Process, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    if not forged and not process.IS_LINUX:
+        pytest.skip("only its working directory tells such a process apart")
     put(file, sleeper._replace(**forged))
     (folder := the_cluster().nodes[0].directory).mkdir(parents=True)
     (folder / "server.pid").write_text(str(sleeper.pid))

@@ -234,7 +234,7 @@ def test_a_process_is_identified_by_its_start_and_a_zombie_does_not_count() -> N
     assert process.identify(child.pid, folder) is None
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
+@pytest.mark.skipif(not process.IS_LINUX, reason="needs /proc")
 def test_a_process_exists_until_its_last_thread_has_exited() -> None:
     code = "import ctypes, os, threading; threading.Thread(target=os.read, args=(0, 1)).start(); "
     code += "ctypes.CDLL(None).pthread_exit(0)"

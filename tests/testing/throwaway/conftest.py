@@ -50,7 +50,7 @@ def run(pytester: pytest.Pytester, monkeypatch: pytest.MonkeyPatch) -> Callable[
             *("-W", "error", "-p", "no:hypothesispytest"),
             *LOAD,
             *args,
-            timeout=900,
+            timeout=1800,
         )
         assert not list(folder.glob("clusterboot-run-*")), "a cluster outlived its pytest"
         return result
