@@ -42,7 +42,7 @@ OPTION_HINTS = {
         "init": "put the password in an environment variable, and name it with --password-env",
         "status restore compare migrate": f"{_SET_AUTH} or, for HOST:PORT, with --password-env",
         _CONNECT_BY_FILE: f"{_SET_AUTH}; or use --ask-pass",
-        "run": "use --auth, which sets a random password and passes it in CLUSTERBOOT_PASSWORD",
+        "run": "use --password-env NAME for a password in a variable, or --auth for a random one",
     },
     "--user --username": {
         "init": "use --username",
@@ -55,7 +55,7 @@ OPTION_HINTS = {
             "set 'tls' in the topology; 'clusterboot init --from HOST:PORT --tls' writes it"
         ),
         "restore compare migrate": "set 'tls' in the topology; a source with TLS needs its own topology file",
-        "run": "use --tls, which makes the certificates and passes their paths in CLUSTERBOOT_TLS_*",
+        "run": "use --tls-ca, --tls-cert and --tls-key for your own certificates, or --tls for new ones",
     },
     "--replicas --cluster-replicas": {
         "init run": "use --replicas N",
