@@ -175,7 +175,9 @@ class RedisCluster:
     def _is_throwaway(self) -> bool:
         return bool(self.environment)  # only a throwaway cluster has an environment
 
-    def _apply(self, verb: str, subject: object, to: str | None = None, *, timeout: float | None) -> str:
+    def _apply(
+        self, verb: str, subject: object, to: str | None = None, *, timeout: float | None = None
+    ) -> str:
         """Apply a fault to a key or node. Return the node address in its result, or "" if there is none."""
         from clusterboot.local.own_servers import own_servers
         from clusterboot.testing.faults.fault import Fault, apply_fault
