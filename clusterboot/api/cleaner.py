@@ -1,6 +1,6 @@
 """Gives each test a Ready, empty throwaway cluster that still has the suite's libraries, settings and users.
 
-The cluster is healed if possible. Otherwise it is started again, which loses nothing that a test may rely on.
+The cluster is healed if possible. Otherwise it is started again, with new node IDs and no cached scripts.
 """
 
 from __future__ import annotations

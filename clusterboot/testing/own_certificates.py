@@ -25,7 +25,7 @@ def client_tls(files: Certificates, settings: Mapping[str, str]) -> Tls:
         message = f"the nodes cannot connect to each other with {files.cert}: {reason}."
         hint = "give --tls-cert a current certificate from the CA in --tls-ca, for both servers and clients. "
         hint += (
-            "A separate client certificate goes in the settings tls-client-cert-file and tls-client-key-file"
+            "For a separate client one, set tls-client-cert-file and tls-client-key-file to absolute paths"
         )
         raise UsageError.of("tls-file", message, hint=hint)
     tls = Tls(ca=files.ca, cert=client_files.cert, key=client_files.key)
@@ -38,7 +38,7 @@ def client_tls(files: Certificates, settings: Mapping[str, str]) -> Tls:
                 name = check_host(hostname.replace("*", "node"))
                 if not handshake_error(files, name, client_files):
                     return tls._replace(server_name=name)
-    # There is no name to verify. The first handshake has verified everything else.
+    # The certificate has no usable hostname. The first handshake has already checked its CA and dates.
     return tls._replace(verify=False)
 
 
