@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterable, Sequence
 from itertools import islice
 from typing import NamedTuple
 
+from clusterboot.base.slots import SLOT_COUNT, Slots
 from clusterboot.base.wording import truncate_with_note
 from clusterboot.errors import ClusterbootError
 from clusterboot.wire.node_commands import command_name, log_visibility
@@ -19,6 +20,7 @@ from clusterboot.wire.replies import Command, Login, Rejected, Reply
 
 _PUBLIC_SETTINGS = re.compile(r"(cluster|repl-diskless)-[a-z-]+|tls-(cluster|replication)|(tls-)?port")
 _STATUS_REPLIES = ("OK", "QUEUED", "NOKEY")
+_SLOT = re.compile("[0-9]{1,5}")
 _EMPTY_QUOTES = '""'
 # When a command is redacted, only this prefix of its error is safe to show. The prefix ends at the first
 # quote or ": ", because that is where servers echo arguments and code. An error of MIGRATE may repeat the
@@ -47,7 +49,10 @@ OnExchange = Callable[[Exchange], None]
 
 
 class Recorder:
-    """Reports each command of one request to the callback `on_exchange` as soon as its reply arrives."""
+    """Reports each command of one request to the callback `on_exchange` as soon as its reply arrives.
+
+    Consecutive commands that differ only in their slot are reported as one, because there may be 16,384.
+    """
 
     def __init__(
         self, on_exchange: OnExchange, node: str, commands: Iterable[Command], clock: Callable[[], float]
@@ -58,6 +63,7 @@ class Recorder:
         self._commands = iter(commands)
         self._clock = clock
         self._pending: deque[tuple[Command, float]] = deque()  # unanswered commands, and when they were sent
+        self._slot_replies: list[tuple[int, Reply]] = []  # of the per-slot commands that are not reported yet
 
     def on_connect(self, *where: str) -> None:
         """Record that a connection is being opened.
@@ -81,20 +87,57 @@ class Recorder:
     def on_reply(self, reply: Reply) -> None:
         """Report the oldest unanswered command with this reply."""
         command, sent_at = self._pending.popleft()
+        if _without_slot(command):
+            self._add_slot_reply(command, sent_at, reply)
+            return
         shown_reply = redact_reply(command, reply)
         self._report(command, sent_at, shown_reply, failed=isinstance(reply, Rejected))
+
+    def _add_slot_reply(self, command: Command, sent_at: float, reply: Reply) -> None:
+        name, subcommand, slot, *arguments = command
+        self._slot_replies.append((int(slot), reply))
+        if self._pending:
+            next_command, _ = self._pending[0]
+            if _without_slot(next_command) == _without_slot(command):
+                return
+        replies = self._slot_replies
+        self._slot_replies = []
+        slots = Slots.from_numbers(number for number, _ in replies)
+        failed = any(isinstance(reply, Rejected) for _, reply in replies)
+        combined = (name, subcommand, str(slots), *arguments)
+        self._report(combined, sent_at, _redact_slot_replies(command, replies), failed=failed)
 
     def on_failure(self, error: BaseException) -> None:
         """Report each unanswered command, along with the reason why it got no reply."""
         reason = error.problems[0].message if isinstance(error, ClusterbootError) else "stopped waiting"
-        for command, sent_at in self._pending:
-            self._report(command, sent_at, _redact_error(command, reason), failed=True)
+        while self._pending:
+            self.on_reply(Rejected(reason))
 
     def _report(self, command: Command, sent_at: float, reply: str, failed: bool) -> None:
         seconds = self._clock() - sent_at
         shown = redact_command(command)
         exchange = Exchange(node=self._node, command=shown, reply=reply, failed=failed, seconds=seconds)
         self._on_exchange(exchange)
+
+
+def _without_slot(command: Command) -> Command:
+    """Return a per-slot command without its slot, or an empty tuple for any other command."""
+    match command:
+        case ("CLUSTER", "COUNTKEYSINSLOT" | "GETKEYSINSLOT" | "SETSLOT" as subcommand, slot, *arguments):
+            if _SLOT.fullmatch(slot) and int(slot) < SLOT_COUNT:  # `call` and probes may pass any word
+                return (subcommand, *arguments)
+    return ()
+
+
+def _redact_slot_replies(command: Command, replies: Sequence[tuple[int, Reply]]) -> str:
+    """Return the reply that all slots got, or else each reply with its slots: "0 for 0-6,8; 3 for 7"."""
+    slots_by_reply: dict[str, list[int]] = {}
+    errors_first = sorted(replies, key=lambda pair: not isinstance(pair[1], Rejected))  # the end may be cut
+    for slot, reply in errors_first:
+        slots_by_reply.setdefault(redact_reply(command, reply), []).append(slot)
+    if len(slots_by_reply) == 1:
+        return next(iter(slots_by_reply))
+    return "; ".join(f"{shown} for {Slots.from_numbers(slots)}" for shown, slots in slots_by_reply.items())
 
 
 def redact_command(command: Command) -> str:

@@ -11,7 +11,7 @@ from hypothesis import strategies as some
 
 from clusterboot.errors import NodeFailed
 from clusterboot.wire.replies import Command, Login, Rejected, Reply
-from clusterboot.wire.traffic import Exchange, redact_command, redact_reply
+from clusterboot.wire.traffic import Exchange, Recorder, redact_command, redact_reply
 from tests.harness.modules import ROOT
 from tests.models.fake_node import Fake
 from tests.models.world import examples
@@ -137,3 +137,18 @@ def test_every_cluster_command_that_is_sent_has_a_row_in_the_table() -> None:
     # CLUSTER CONFIG is not a command, and SYNCSLOTS is only probed for permission to run it.
     told = {name for name in names if redact_command((*name.split(), "5")) == f"{name} 5"}
     assert names - told == {"CLUSTER CONFIG", "CLUSTER SYNCSLOTS"}
+
+
+def test_commands_that_differ_only_in_their_slot_share_a_line():
+    counts = [("CLUSTER", "COUNTKEYSINSLOT", str(slot)) for slot in range(5)]
+    closing = [("CLUSTER", "SETSLOT", slot, "STABLE") for slot in ("1", "2", "7", "99999")]
+    exchanges = []
+    recorder = Recorder(exchanges.append, "a", counts + closing, time.monotonic)
+    recorder.on_send(9)
+    recorder.on_replies([0, 0, 3, 0, 0, "OK"])
+    recorder.on_failure(TimeoutError())
+    assert [(exchange.command, exchange.reply, exchange.failed) for exchange in exchanges] == [
+        ("CLUSTER COUNTKEYSINSLOT 0-4", "0 for 0-1,3-4; 3 for 2", False),
+        ("CLUSTER SETSLOT 1-2,7 STABLE", "stopped waiting for 2,7; OK for 1", True),
+        ("CLUSTER SETSLOT 99999 STABLE", "stopped waiting", True),
+    ]
