@@ -18,6 +18,7 @@ from typer.main import get_command
 
 from clusterboot import __version__
 from clusterboot.base.passwords import mask_password
+from clusterboot.cli.password_flags import refuse_password_after_flag
 from clusterboot.cli.shell import Shell, flush_and_exit
 from clusterboot.errors import UsageError, usage_error
 
@@ -248,6 +249,8 @@ class Command(ConvertingCommand):
         """Parse the command's own words, and store the user's command, unchanged, in `ctx.obj`."""
         dashes_index = args.index("--") if "--" in args else len(args)
         user_command = args[dashes_index + 1 :]
+        before_dashes = args[:dashes_index]  # a copy, because the parser empties its list
+        lacks_user_command = self.name in TAKES_USER_COMMAND and self.name != "migrate" and "--" not in args
         own_words = args[:dashes_index] if self.name in TAKES_USER_COMMAND else args
         left_over = super().parse_args(ctx, own_words)
         if self.name == "up" and user_command:
@@ -260,6 +263,9 @@ class Command(ConvertingCommand):
                 user_command = []
         ctx.obj = user_command
         ctx.args = left_over  # `invoke` rejects these
+        # If '--' is missing, a stray word is more likely the user's command. That error shows no words.
+        if not ctx.resilient_parsing and not lacks_user_command:
+            refuse_password_after_flag(ctx, before_dashes)
         return []
 
     def invoke(self, ctx: Any) -> NoReturn:

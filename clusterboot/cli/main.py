@@ -124,9 +124,6 @@ def _with_hint(error: Any, command: str | None, given: list[str]) -> UsageError:
         message = "'migrate' cannot keep the target's keys, because it makes the target an exact copy."
         hint = "to add keys to those in the target, stop the writers and use 'clusterboot restore' instead"
         return usage_error(message, hint)
-    ask_pass_has_value = bool(extra_words) and extra_words[0] == word_after.get("--ask-pass")
-    if ask_pass_has_value:
-        return usage_error("--ask-pass takes no value.", "omit the password, and type it at the prompt")
     has_placeholder = any("{" in word for word in extra_words)
     if command == "up" and extra_words and (has_dashes or has_placeholder):
         hint = "a stop command comes after the file and '--': clusterboot up FILE --rebalance -- COMMAND"

@@ -104,7 +104,8 @@ def down(
         set_hint_file(file)
         # Report an error, even though the cluster may already be stopped. A stopped cluster leaves no record,
         # so its name looks the same as a typo.
-        message = f"nothing to stop: {file} is neither a topology file nor the name of a spawned cluster."
+        shown = "the argument" if ask_pass else file  # it may be the password
+        message = f"nothing to stop: {shown} is neither a topology file nor the name of a spawned cluster."
         raise usage_error(message, "it may already be stopped; 'clusterboot ls' lists the spawned clusters")
     shell.show(document=lambda: render.json.down(result), text=lambda page: render.text.down(page, result))
     return Exit.DONE
