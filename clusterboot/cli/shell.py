@@ -16,7 +16,15 @@ from typing import TYPE_CHECKING, Literal, NoReturn, TextIO
 
 from clusterboot import render
 from clusterboot.cli import process
-from clusterboot.errors import SIGNAL_EXITS, ClusterbootError, Exit, Interrupted, Problem, worst_exit
+from clusterboot.errors import (
+    SIGNAL_EXITS,
+    ClusterbootError,
+    Exit,
+    Interrupted,
+    Problem,
+    usage_error,
+    worst_exit,
+)
 from clusterboot.render import words
 
 if TYPE_CHECKING:
@@ -291,10 +299,21 @@ def _problems_of(error: Exception) -> Sequence[Problem]:
 
         message = f"this clusterboot installation is broken: {error}."
         return [Problem("installation-broken", message, **reinstall_remedy())]
+    if isinstance(error, FileNotFoundError) and _is_directory_deleted():
+        message = "a relative path cannot be used, because the working directory has been deleted."
+        return usage_error(message, "change to another directory, or use absolute paths").problems
     from clusterboot.disk.log import write_bug_report
 
     hint = write_bug_report(error)
     return [Problem("defect", f"internal error (a bug in clusterboot): {type(error).__name__}.", hint=hint)]
+
+
+def _is_directory_deleted() -> bool:
+    try:
+        Path.cwd()
+    except FileNotFoundError:
+        return True
+    return False
 
 
 def flush_and_exit(status: int) -> NoReturn:

@@ -47,7 +47,7 @@ async def backup(session: Session, directory: NewBackup) -> BackupResult:
         reporting = report_progress(session, snapshots)
         await run_all([*transfers, confirmation, reporting])
     shards = tuple(snapshot.manifest_entry() for snapshot in snapshots)
-    topology = describe_with_access(session.topology, views, Path.cwd())
+    topology = describe_with_access(session.topology, views, _working_directory())
     text = live_cluster_yaml(topology, topology.nodes[0].address, _common_auth(topology), topology.tls)
     listing = manifest.dumps(created, shards)
     # The files get their final names in this order, and the manifest must be the last.
@@ -58,6 +58,14 @@ async def backup(session: Session, directory: NewBackup) -> BackupResult:
         seconds=session.deadline.elapsed,
         warnings=tuple(session.warnings),
     )
+
+
+def _working_directory() -> Path:
+    """Return the working directory. If it has been deleted, return ".", which leaves paths as they are."""
+    try:
+        return Path.cwd()
+    except OSError:
+        return Path()
 
 
 def _common_auth(topology: Topology) -> Auth | None:
