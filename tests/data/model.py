@@ -58,7 +58,7 @@ LOW_KEY = min(LOW_KEYS)
 # The time on every server, in Unix milliseconds. It is years behind this machine's.
 SERVER_TIME = 1_700_000_000_000
 DENIED = "NOPERM this user has no permissions to run this command"
-RDB_HEADER, RDB_END = b"REDIS0010", b"\xffchecksum"
+RDB_HEADER, RDB_END = b"REDIS0010", b"\xff" + bytes(8)
 _EMPTY_MEMORY, _KEYS_PER_SCAN, _ROUND_TRIP = 1_000_000, 2, 0.001
 
 

@@ -25,6 +25,11 @@ _PACKED = {
     # The caller has already removed one layer of gzip, so this signature means a second layer.
     GZIP_MAGIC: ("compressed with gzip twice", "gzip -dc {} > unpacked/dump.rdb.gz"),
 }
+# Valkey 9.2 can compress a whole RDB file. It writes a short header of its own, and then a standard frame.
+_VALKEY_COMPRESSED = {
+    "lz4": re.compile(rb"VCS.{0,29}?(?=\x04\x22\x4d\x18)", re.DOTALL),
+    "zstd": re.compile(rb"VCS.{0,29}?(?=\x28\xb5\x2f\xfd)", re.DOTALL),
+}
 _TAR_SUFFIXES = {".tar", ".txz", ".tzst", ".tbz", ".tbz2"}
 _AOF_FIRST_COMMAND = re.compile(
     rb"(#TS:\d+\r\n)?"  # an optional timestamp, such as #TS:1700000000
@@ -53,6 +58,9 @@ def other_format_problem(path: Path, head: bytes, *, gzipped: bool) -> Problem |
         return with_aof_hint(_unreadable(path, "part of an AOF"), path.parent)
     if _AOF_FIRST_COMMAND.match(head):
         return with_aof_hint(_unreadable(path, "an AOF"), path, gzipped=gzipped)
+    for program, pattern in _VALKEY_COMPRESSED.items():
+        if header := pattern.match(head):
+            return _compressed_by_valkey(path, program, header_bytes=header.end(), gzipped=gzipped)
     for signature, (kind, command) in _PACKED.items():
         if re.match(signature, head, re.DOTALL):
             unpack = command
@@ -65,6 +73,22 @@ def other_format_problem(path: Path, head: bytes, *, gzipped: bool) -> Problem |
             line = f"mkdir -m 700 unpacked && {unpack.format(quoted_path)}"
             return _unreadable(path, kind).with_hint(hint, extra_lines=(line,))
     return None
+
+
+def _compressed_by_valkey(path: Path, program: str, header_bytes: int, *, gzipped: bool) -> Problem:
+    # The name includes the directories, because every shard's file is called dump.rdb.
+    unpacked = "unpacked/" + "-".join(path.parts).strip("/.-").removesuffix(".gz")
+    read = "gzip -dc" if gzipped else "cat"
+    frame = f"{read} {quote(str(path))} | tail -c +{header_bytes + 1:d}"
+    line = f"mkdir -p -m 700 unpacked && {frame} | {quote(program)} -dc > {quote(unpacked)}"
+    problem = _unreadable(path, f"compressed by Valkey ('rdbcompression {program}')")
+    return problem.with_hint(f"unpack it, and name {unpacked} as the source:", extra_lines=(line,))
+
+
+def unknown_format_refusal(path: Path, reason: str) -> Problem:
+    """Return the refusal for a file that may well be intact."""
+    hint = "load a copy with the server version that wrote it, and name that server's HOST:PORT as the source"
+    return refusal("backup-unreadable", f"cannot read {path}: {reason}.", hint=hint)
 
 
 def pipe_problem(path: Path) -> Problem:

@@ -20,24 +20,13 @@ from clusterboot.base import manifest
 from clusterboot.base.manifest import MANIFEST_FILE, Shard
 from clusterboot.base.slots import ALL_SLOTS, Slots, union
 from clusterboot.base.wording import count_of, os_error_text
+from clusterboot.core.nodes.untested import is_untested_format
 from clusterboot.data.sources import file_formats
+from clusterboot.data.sources.rdb_end import TAIL_BYTES, EndSearch, Sequel, has_ending
 from clusterboot.errors import Problem, Refused, UsageError, raise_problems, refusal
 
 _MAX_MANIFEST_BYTES = 16 * 2**20
 _CHUNK_BYTES = 4 * 2**20
-# An RDB file ends with 0xFF and, since format 5, a checksum. The end mark of a diskless sync may follow:
-# 'redis-cli --rdb -' writes to a pipe, so it cannot cut that mark off. An added newline may follow too.
-# Servers ignore both the mark and the newline.
-_ENDING = re.compile(
-    rb"\xff"
-    rb".{8}"  # the checksum
-    rb"(?:[0-9a-f]{40})?"  # the end mark of a diskless sync
-    rb"\n?\Z",
-    re.DOTALL,
-)
-_CHECKSUM_SINCE = 5
-_TAIL_BYTES = 64  # enough for the longest ending
-_HEADERS = (re.compile(rb"REDIS\d{4}\xfa"), re.compile(rb"VALKEY\d{3}\xfa"))  # faster than one pattern
 _USED_MEMORY = re.compile(
     rb"\xfa\x08used-mem"
     rb"(?:\xc2(.{4})"  # either a 32-bit integer
@@ -201,8 +190,8 @@ def _rdb_file(path: Path, shard: Shard | None) -> RdbFile:
     with _open_unpacked(path) as stream:
         head = stream.read(file_formats.HEAD_BYTES)
         status = os.fstat(stream.fileno())
-        tail_start = max(0, status.st_size - _TAIL_BYTES)
-        tail = os.pread(stream.fileno(), _TAIL_BYTES, tail_start)
+        tail_start = max(0, status.st_size - TAIL_BYTES)
+        tail = os.pread(stream.fileno(), TAIL_BYTES, tail_start)
     version = manifest.rdb_format(head)
     packed = isinstance(stream, gzip.GzipFile)
     # A file without an RDB header is always refused, for the first of these reasons that applies: it has
@@ -213,9 +202,7 @@ def _rdb_file(path: Path, shard: Shard | None) -> RdbFile:
         reason = f"it is {status.st_size:,} bytes, but the manifest says {shard.bytes:,}"
         raise Refused(damage_refusal(path, reason))
     if version is None:
-        if shard or path.suffix == ".rdb":
-            raise Refused(damage_refusal(path, "it has no RDB header"))
-        raise _unreadable_error(path, "it is not a backup directory, an RDB file or a topology (.yaml)")
+        _refuse_without_header(path, head, shard)
     if shard:  # if the header and the manifest disagree, assume the newer format
         version = max(version, shard.rdb)
     file = RdbFile(
@@ -233,58 +220,76 @@ def _rdb_file(path: Path, shard: Shard | None) -> RdbFile:
     return file
 
 
+def _refuse_without_header(path: Path, head: bytes, shard: Shard | None) -> NoReturn:
+    if shard is None and not path.name.endswith((".rdb", ".rdb.gz")):
+        raise _unreadable_error(path, "it is not a backup directory, an RDB file or a topology (.yaml)")
+    # A crash leaves a file empty, or full of zeros. A backup's file had a header when it was written.
+    is_blank = len(head.rstrip(b"\0")) < manifest.RDB_HEADER_BYTES
+    if shard or is_blank:
+        raise Refused(damage_refusal(path, "it has no RDB header"))
+    raise Refused(file_formats.unknown_format_refusal(path, "it has no RDB header that clusterboot knows"))
+
+
 def _check_ending(file: RdbFile, tail: bytes) -> None:
-    """Raise Refused unless a file ends where its RDB data ends. `tail` has the file's last bytes."""
-    ends_without_checksum = file.format < _CHECKSUM_SINCE and tail.endswith(b"\xff")
-    complete = _ENDING.search(tail) is not None or ends_without_checksum
-    # Refuse an AOF, because a server would load only its RDB part and miss the commands that follow. It takes
-    # two of these three signs to recognize an AOF, because no single sign is proof.
-    has_aof_preamble = file_formats.AOF_PREAMBLE in file.head
-    ends_like_a_command = tail.endswith(b"\r\n")
-    signs_of_aof = [has_aof_preamble, ends_like_a_command, not complete]
-    if signs_of_aof.count(True) >= 2:
-        problem = refusal("backup-damaged", f"cannot read {file.path}: it is an AOF.")
-        raise Refused(file_formats.with_aof_hint(problem, file.path, gzipped=file.gzipped))
-    if not complete:
-        raise Refused(damage_refusal(file.path, "it is truncated, or has other data at its end"))
+    """Raise Refused unless a file ends as RDB data does. `tail` has the file's last bytes."""
+    if has_ending(tail, file.format):
+        return
+    if file_formats.AOF_PREAMBLE in file.head or tail.endswith(b"\r\n"):
+        raise Refused(_aof_refusal(file))
+    if is_untested_format(file.format):
+        reason = f"it is truncated, or RDB format {file.format} has an ending that clusterboot does not know"
+        raise Refused(file_formats.unknown_format_refusal(file.path, reason))
+    raise Refused(damage_refusal(file.path, "it is truncated, or has other data at its end"))
+
+
+def _aof_refusal(file: RdbFile) -> Problem:
+    """Return the refusal for an AOF. A server would load only its RDB part, and miss the later commands."""
+    problem = refusal("backup-damaged", f"cannot read {file.path}: it is an AOF.")
+    return file_formats.with_aof_hint(problem, file.path, gzipped=file.gzipped)
 
 
 def read_verified(file: RdbFile) -> Iterator[bytes]:
-    """Yield a file's RDB data in chunks. Raises Refused at the end if it is truncated or was changed."""
+    """Yield a file's RDB data in chunks, which may be empty. Raises Refused unless it is one intact file."""
+    if file.shard:
+        return _read_with_manifest(file.path, file.shard)
+    return _read_without_manifest(file)
+
+
+def _read_with_manifest(path: Path, shard: Shard) -> Iterator[bytes]:
     sha256 = hashlib.sha256()
-    tail = b""
-    with _open_unpacked(file.path) as stream:
+    size = 0
+    with _open_unpacked(path) as stream:
         while chunk := stream.read(_CHUNK_BYTES):
-            if file.shard:
-                sha256.update(chunk)
-            else:
-                _refuse_joined_files(file.path, tail + chunk)  # the joint may span two chunks
-            tail = tail[-_TAIL_BYTES:] + chunk[-_TAIL_BYTES:]  # the last chunk may be shorter than an ending
+            size += len(chunk)
+            if size > shard.bytes:  # a small gzip file could otherwise fill the disk
+                reason = f"it has more than the {shard.bytes:,} bytes that the manifest says"
+                raise Refused(damage_refusal(path, reason))
+            sha256.update(chunk)
             yield chunk
-    if file.shard is None:
-        _check_ending(file, tail)
-    elif sha256.hexdigest() != file.shard.sha256:
-        raise Refused(damage_refusal(file.path, "its SHA-256 checksum does not match the manifest"))
+    if sha256.hexdigest() != shard.sha256:
+        raise Refused(damage_refusal(path, "its SHA-256 checksum does not match the manifest"))
 
 
-def _refuse_joined_files(path: Path, data: bytes) -> None:
-    """Raise Refused if `data` has the end of one RDB file, directly followed by the header of another.
-
-    A server would load only the first of the joined files.
-    """
-    for pattern in _HEADERS:
-        for header in pattern.finditer(data):
-            tail_start = max(0, header.start() - _TAIL_BYTES)
-            if _ENDING.search(data, tail_start, header.start()):
-                problem = damage_refusal(path, "it has several RDB files joined together")
+def _read_without_manifest(file: RdbFile) -> Iterator[bytes]:
+    with _open_unpacked(file.path) as stream, _open_unpacked(file.path) as second_stream:
+        end = EndSearch(second_stream.read)
+        while chunk := stream.read(_CHUNK_BYTES):
+            for _ in end.search(chunk):
+                yield b""
+            if end.sequel is Sequel.COMMANDS:
+                raise Refused(_aof_refusal(file))
+            if end.sequel is Sequel.RDB_FILE:
+                problem = damage_refusal(file.path, "it has several RDB files joined together")
                 raise Refused(problem.with_hint("pass the original files, each on its own"))
+            yield chunk
+    _check_ending(file, end.tail)
 
 
 def verify_checksum(file: RdbFile) -> Iterator[int]:
     """Compare a file with the checksum in its manifest, yielding the size of each chunk as it is read.
 
-    Raises Refused if the file does not match. A file without a manifest is read too, and is refused if it has
-    the wrong ending or consists of joined files. Its built-in RDB checksum is left for the server to check.
+    Raises Refused if the file does not match. A file without a manifest is read too, and is refused unless it
+    ends where its RDB data ends. Its built-in RDB checksum is left for the server to check.
 
     A gzip file is skipped here, and checked when it is unpacked.
     """

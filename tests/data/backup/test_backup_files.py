@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gzip
 import json
 import os
 
@@ -10,7 +11,7 @@ import pytest
 from clusterboot.base import manifest
 from clusterboot.base.slots import ALL_SLOTS, split_by_weight
 from clusterboot.data.backup.new_backup import NewBackup
-from clusterboot.data.sources.rdb_files import rdb_files, verify_checksum
+from clusterboot.data.sources.rdb_files import rdb_files, read_verified, verify_checksum
 from clusterboot.errors import ClusterbootError
 from tests.harness.cli import run
 from tests.servers.backups import names_in
@@ -149,3 +150,10 @@ def test_the_topology_in_a_backup_is_not_taken_for_the_live_cluster(tmp_path):
         (tmp_path / name).touch()
     outcome = run("restore", tmp_path / manifest.TOPOLOGY_FILE, "topology.yaml", exit=2)
     assert "is part of a backup" in outcome.err
+
+
+def test_a_gzip_file_is_not_unpacked_past_its_size(folder):
+    (folder / "1.rdb.gz").write_bytes(gzip.compress((folder / "1.rdb").read_bytes() + bytes(1000)))
+    [file] = rdb_files([folder / "1.rdb.gz"])
+    with pytest.raises(ClusterbootError, match="more than the 14 bytes"):
+        next(read_verified(file))
