@@ -438,3 +438,10 @@ def raise_problems(problems: Iterable[Problem | None]) -> None:
     present = [problem for problem in problems if problem]
     if present:
         raise error_from(present)
+
+
+def odd_reply_error(node: str, reason: str) -> NodeFailed:
+    """Return the error for a reply that cannot be understood, so that nothing may be concluded from it."""
+    message = f"{node} sent a reply that clusterboot does not understand: {reason}."
+    hint = "check that the address points to the node itself, not to a proxy. If it does, upgrade clusterboot"
+    return NodeFailed.of("odd-reply", message, node=node, hint=hint)

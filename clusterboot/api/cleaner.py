@@ -68,12 +68,12 @@ class Cleaner:
         # A test may have broken the cluster with a setting such as maxmemory, or with a user's rules.
         latest = self._keeper.wanted
         working = self._last_working_setups
-        both = ("setting", "user")
+        with_users = ("setting", "role", "user")
         choices = {
             "its libraries, settings and users": latest,
             "the settings of the last clean cluster": rolled_back(latest, working, ["setting"]),
-            "the settings and users of the last clean cluster": rolled_back(latest, working, both),
-            "its original settings and users": rolled_back(latest, self._keeper.original, both),
+            "the settings and users of the last clean cluster": rolled_back(latest, working, with_users),
+            "its original settings and users": rolled_back(latest, self._keeper.original, with_users),
         }
         tried = []
         for description, setups in choices.items():

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shlex
 from collections.abc import Iterable, Mapping
 from itertools import pairwise
@@ -14,6 +15,15 @@ DOWN = "clusterboot down TOPOLOGY"
 HEAL = "clusterboot fault heal TOPOLOGY"
 RERUN_STATUS = f"run '{STATUS}' again"
 TAKEOVER = "CLUSTER FAILOVER TAKEOVER"
+
+
+def quote_argument(word: str) -> str:
+    """Quote a word of a Redis command, in a way that works in both a shell and redis-cli."""
+    if re.fullmatch(r"[\w+@=:.,/-]+", word):
+        return word
+    # Inside double quotes, these four characters still need a backslash: " \ $ `
+    escaped = re.sub(r'(["\\$`])', r"\\\1", word)
+    return f'"{escaped}"'
 
 
 def call_line(names: Iterable[str], command: str, *, ask_pass: bool = False) -> str:
@@ -65,5 +75,7 @@ def config_set_lines(settings: Mapping[str, Mapping[str, object]]) -> tuple[str,
     """Return the lines that apply each node's `settings`; nodes with the same value share a line."""
     commands = {}
     for node, values in settings.items():
-        commands[node] = [f"CONFIG SET {setting} {quote(str(value))}" for setting, value in values.items()]
+        commands[node] = [
+            f"CONFIG SET {quote(setting)} {quote(str(value))}" for setting, value in values.items()
+        ]
     return call_lines(commands)

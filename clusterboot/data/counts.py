@@ -29,7 +29,7 @@ EXPIRY_COUNTERS = ("expired_keys", "expired_subkeys", "expired_fields")
 # does not show such drift, because the offset still advances.
 DRIFT_COUNTERS = ("evicted_keys", "unexpected_error_replies")
 _EXPIRING = re.compile(r"(?:expires|subexpiry|keys_with_volatile_items)=(\d{1,19})")
-_FLUSH_CALLS = re.compile(r"cmdstat_(?:flushall|flushdb|sflush|cluster\|flushslot):calls=(\d{1,19})")
+_FLUSH_CALLS = re.compile(r"cmdstat_(?:flushall|flushdb|sflush|cluster\|flushslot):(?:.*,)?calls=(\d{1,19})")
 # While a flush is freeing memory, both of these INFO fields are above 0.
 _FLUSHING_FIELDS = ("lazyfree_pending_objects", "blocked_clients")
 # Max seconds to wait for such a flush.

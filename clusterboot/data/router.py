@@ -13,6 +13,7 @@ from clusterboot.base.slots import SLOT_COUNT, Slots, slots_of
 from clusterboot.core.nodes.views import Views
 from clusterboot.core.observe.look import look_at
 from clusterboot.data.session import Session
+from clusterboot.data.sources.local_memory import memory_for_replies
 from clusterboot.errors import NodeFailed
 from clusterboot.events import Note
 from clusterboot.wire.ask import POLL_SECONDS, ask_all
@@ -30,8 +31,6 @@ from clusterboot.wire.replies import Rejected, raise_errors
 
 # These replies mean that the command did not run. It is retried once an owner serves its slot.
 _RETRYABLE_ERRORS = ("MOVED ", "ASK ", "TRYAGAIN ", "CLUSTERDOWN ")
-# Max bytes in a short reply.
-_MAX_REPLY_BYTES = 2**16
 
 
 class Form(Enum):
@@ -41,7 +40,7 @@ class Form(Enum):
     PLAIN = auto()
     # Encoded commands whose replies may be lists, which take much longer to parse.
     NESTED = auto()
-    # Only keys, from `encode_words`. The request's label is the command for each. Replies may be big strings.
+    # Only keys, from `encode_words`. The request's label is the command for each. Only dumps may be big.
     KEYS = auto()
 
 
@@ -168,11 +167,16 @@ class Router:
             await connection.select(self.database)
         count = len(commands)
         if form is Form.KEYS:
-            return await connection.ask(label, command_per_word(label, cast("list[bytes]", commands)), count)
+            per_key = command_per_word(label, cast("list[bytes]", commands))
+            return await connection.ask(
+                label, per_key, count, memory_for_replies if label == "DUMP" else None
+            )
         request = pipeline(commands)
         if form is Form.NESTED:
-            return cast("list[RawReply]", await connection.ask_nested(label, request, count))
-        return await connection.ask(label, request, count, max_bytes=count * _MAX_REPLY_BYTES)
+            return cast(
+                "list[RawReply]", await connection.ask_nested(label, request, count, memory_for_replies)
+            )
+        return await connection.ask(label, request, count)
 
     async def _wait_for(self, slots: Slots, reply: RawReply) -> None:
         """Report that the `slots` got this error `reply`, pause briefly, and then refresh the slot owners."""

@@ -28,7 +28,7 @@ class Selection(NamedTuple):
         """The selection as options, which every suggested command must repeat. A space precedes each."""
         flags = ""
         if self.database is not None:
-            flags += f" --database {self.database}"
+            flags += f" --database {self.database:d}"
         if self.pattern is not None:
             flags += f" --match {quote(self.pattern)}"
         return flags

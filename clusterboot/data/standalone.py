@@ -2,23 +2,19 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 
 from clusterboot.base.addresses import Endpoint, is_loopback, is_loopback_address
 from clusterboot.base.slots import ALL_SLOTS, NO_SLOTS
-from clusterboot.core.nodes.parsing import parse_fields, parse_info
-from clusterboot.core.nodes.views import Peer, View, Views
+from clusterboot.core.nodes.parsing import parse_assignments, parse_fields, parse_info
+from clusterboot.core.nodes.views import Peer, View, Views, to_int
 from clusterboot.core.observe.survey import misconf_reply
 from clusterboot.core.safety.fence import FENCE_SETTING
 from clusterboot.errors import NodeFailed, Problem, node_problem
 from clusterboot.topology import Node
 from clusterboot.wire.ask import PING, Asker, ask_or_raise
 from clusterboot.wire.replies import parse_config, unreached_member_problem
-
-# An IP address and a port other than 0, as in "ip=10.0.0.2,port=6379,state=online".
-_REPLICA_ADDRESS = r"ip=([^,]+),port=([1-9]\d{0,4}),"
 
 
 async def server_members(fleet: Asker, node: Node) -> tuple[Views, list[Problem]]:
@@ -103,8 +99,10 @@ def _replica_addresses(info: Mapping[str, str], host: str) -> Iterator[Endpoint]
     for field, value in info.items():
         if not field.startswith("slave"):
             continue
-        if match := re.match(_REPLICA_ADDRESS, value):
-            ip, port = match.groups()
+        replica = parse_assignments(value.split(","))  # as in "ip=10.0.0.2,port=6379,state=online"
+        ip = replica.get("ip")
+        port = to_int(replica.get("port", ""))
+        if ip and 0 < port < 2**16:
             # A loopback address means the server's own machine, which may not be this one.
             is_remote_loopback = is_loopback_address(ip) and not is_loopback(host)
-            yield Endpoint(host if is_remote_loopback else ip, int(port))
+            yield Endpoint(host if is_remote_loopback else ip, port)

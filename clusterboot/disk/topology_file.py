@@ -257,7 +257,7 @@ def resolve_password(auth: Auth, typed: str | None, time_left: Callable[[], floa
                 # password itself, as happens with '--password-env $REDIS_PASSWORD'.
                 hint = "set the variable; if you passed the password itself, pass a variable name instead"
                 raise _password_error("the password environment variable *** is not set", hint)
-            hint = f"run 'export {name}=…', or set another password source in the topology"
+            hint = f"run 'export {shlex.quote(name)}=…', or set another password source in the topology"
             raise _password_error(f"{source} is not set", hint)
     elif auth.password_file is not None:
         source = f"the password file {auth.password_file}"

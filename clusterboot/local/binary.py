@@ -5,6 +5,7 @@ from __future__ import annotations
 import importlib.util
 import os
 import re
+import shlex
 import shutil
 import stat
 import subprocess
@@ -145,7 +146,7 @@ def _not_found_error(command: str) -> UsageError:
         return _binary_error(f"the server {shown} does not exist.", hint)
     if is_directory:
         return _binary_error(f"the server {command} is a directory.", "give the path to the server binary")
-    return _binary_error(f"the server {command} is not executable.", f"run 'chmod +x {command}'")
+    return _binary_error(f"the server {command} is not executable.", f"run 'chmod +x {shlex.quote(command)}'")
 
 
 def _expand_user(command: str) -> Path:

@@ -93,7 +93,7 @@ def script(topology: Topology, plan: Plan, file: str | None = None) -> str:
 
 
 def _blocks(topology: Topology, plan: Plan, file: str | None) -> Iterator[str]:
-    function_by_node = {node.name: f"node_{number}" for number, node in enumerate(topology.nodes, 1)}
+    function_by_node = {node.name: f"node_{number:d}" for number, node in enumerate(topology.nodes, 1)}
     # The script refers to a node by its shell function, so `all_nodes` and `replicas` hold function names.
     all_nodes = list(function_by_node.values())
     cluster_size = count_of(len(all_nodes), "node")
@@ -172,18 +172,20 @@ def _step_command(step: Step, function_by_node: dict[str, str]) -> str:
     node = function_by_node[step.node]
     match step:
         case SetEpoch():
-            return f"must {node} CLUSTER SET-CONFIG-EPOCH {step.epoch}"
+            return f"must {node} CLUSTER SET-CONFIG-EPOCH {step.epoch:d}"
         case AddSlots():
-            ranges = [str(low) if low == high else f"$(seq {low} {high})" for low, high in step.slots.ranges]
+            ranges = [
+                f"{low:d}" if low == high else f"$(seq {low:d} {high:d})" for low, high in step.slots.ranges
+            ]
             return f"must {node} CLUSTER ADDSLOTS {' '.join(ranges)}"
         case Meet():
-            bus = "" if step.bus_port is None else f" {step.bus_port}"
+            bus = "" if step.bus_port is None else f" {step.bus_port:d}"
             if is_ip_address(step.host):
-                return f"must {node} CLUSTER MEET {quote(step.host)} {step.port}{bus}"
+                return f"must {node} CLUSTER MEET {quote(step.host)} {step.port:d}{bus}"
             # Resolve the host in an assignment, so that a failure stops the script. `set -e` would ignore a
             # failure inside a command's arguments.
             resolve = f"ip=$(resolve {quote(step.host)})"
-            return f'{resolve}\nmust {node} CLUSTER MEET "$ip" {step.port}{bus}'
+            return f'{resolve}\nmust {node} CLUSTER MEET "$ip" {step.port:d}{bus}'
         case Replicate():
             return f'must {node} CLUSTER REPLICATE "$({function_by_node[step.primary]} CLUSTER MYID)"'
         case _:

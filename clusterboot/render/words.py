@@ -165,7 +165,11 @@ def format_seconds(value: float) -> str:
 
 def differing_keys(result: CompareResult) -> str:
     """Return "3 keys differ"."""
+    from clusterboot.core.keys.differences import UNCOMPARABLE
+
     total = sum(result.counts.values())
+    if set(result.counts) == {UNCOMPARABLE}:
+        return f"{large_count(total, 'key')} may differ"
     return "1 key differs" if total == 1 else f"{total:,} keys differ"
 
 

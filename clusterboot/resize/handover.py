@@ -7,7 +7,14 @@ from itertools import chain
 
 from clusterboot.base.deadline import progress_counter
 from clusterboot.base.wording import join_few
-from clusterboot.core.application.users import active_users, declared_users, locked_out, missing_user_refusal
+from clusterboot.core.application.users import (
+    active_users,
+    declared_users,
+    locked_out,
+    missing_user_refusal,
+    unverified_user_warning,
+    unverified_users,
+)
 from clusterboot.core.nodes.masterauth import primary_by_replica
 from clusterboot.core.nodes.views import View, Views, group_pairs
 from clusterboot.core.observe.setups import ACL_LIST, rejection_notes, users_by_node
@@ -46,6 +53,8 @@ async def check_users(
     for source, target in pairs:
         if source not in users or target not in users:
             continue  # one of the nodes did not list its users, which `setup_warnings` reports
+        if unverified := unverified_users(users[source], users[target]):
+            warn([unverified_user_warning(target, unverified)])
         for user, fault in locked_out(users[source], users[target]).items():
             users_allowed_to_differ = declared_users((node_by_name[source], node_by_name[target]))
             if user not in users_allowed_to_differ:

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 
 from clusterboot.base.command_lines import STATUS
 from clusterboot.base.slots import ALL_SLOTS, Slots, union
-from clusterboot.core.nodes.parsing import parse_fields, parse_nodes
+from clusterboot.core.nodes.parsing import parse_fields, read_peers
 from clusterboot.errors import NodeFailed, node_problem
 from clusterboot.wire.ask import CLUSTER_NODES, INFO_REPLICATION, Asker, as_text, ask_all, ask_or_raise
 
@@ -20,7 +20,7 @@ async def flush(fleet: Asker, names: Iterable[str]) -> None:
     async def flush_node(name: str) -> Slots:
         """Flush a node if it is a primary, and return its slots. A replica has none."""
         nodes, replication = await ask_or_raise(fleet, name, CLUSTER_NODES, INFO_REPLICATION)
-        own = next(peer for peer in parse_nodes(as_text(nodes), fleet.peer_cache) if peer.myself)
+        own = next(peer for peer in read_peers(name, as_text(nodes), fleet.peer_cache) if peer.myself)
         if not own.is_replica:
             # Send WAIT together with FLUSHALL, because WAIT covers only the writes of its own connection.
             replica_count = parse_fields(replication).get("connected_slaves", "0")

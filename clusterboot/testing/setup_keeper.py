@@ -100,7 +100,7 @@ async def _read(fleet: Asker, name: str, known: Setup) -> _Reading:
     info, config, users, libraries = await fleet.ask(
         name, ("INFO",), ("CONFIG", "GET", "*"), ACL_LIST, FUNCTION_LIST
     )
-    replies = {"setting": config, "user": users, "library": libraries}
+    replies = {"setting": config, "role": users, "user": users, "library": libraries}
     setup = {item: value for item, value in known.items() if isinstance(replies[item.kind], Rejected)}
     for setting, value in parse_config(config).items():
         if setting not in _IGNORED_SETTINGS:
@@ -108,6 +108,8 @@ async def _read(fleet: Asker, name: str, known: Setup) -> _Reading:
     for line in as_strings(users):
         if match := re.fullmatch(r"user (\S+) (.*)", line):
             setup[Item("user", match[1])] = match[2]
+        elif match := re.fullmatch(r"role (\S+) (.*)", line):
+            setup[Item("role", match[1])] = match[2]
     for library_name, library in map(parse_library, as_list(libraries)):
         setup[Item("library", library_name)] = library.script
     fields = parse_fields(info)

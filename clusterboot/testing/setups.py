@@ -7,11 +7,14 @@ from typing import Literal, NamedTuple
 
 from clusterboot.wire.replies import Command
 
+# ACL SETROLE does not accept 'reset'.
+_ROLE_RESET = ["clearselectors", "resetkeys", "resetchannels", "alldbs", "-@all"]
+
 
 class Item(NamedTuple):
-    """A function library, a setting or an ACL user."""
+    """A function library, a setting, or an ACL user or role."""
 
-    kind: Literal["library", "setting", "user"]
+    kind: Literal["library", "setting", "role", "user"]
     name: str
 
 
@@ -74,6 +77,9 @@ def commands_for(name: str, wanted: Setups, current: Setup, *, is_primary: bool)
     missing = dict(wanted[name].items() - current.items())
     for setting, value in sorted(_of_kind("setting", missing).items()):
         yield ("CONFIG", "SET", setting, value)
+    for role, rules in _of_kind("role", missing).items():  # a user can get only a role that exists
+        reset = _ROLE_RESET if Item("role", role) in current else []
+        yield ("ACL", "SETROLE", role, *reset, *rules.split(" "))
     for user in _of_kind("user", current).keys() - _of_kind("user", wanted[name]).keys():
         yield ("ACL", "DELUSER", user)
     users = _of_kind("user", missing)

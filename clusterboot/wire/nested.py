@@ -21,6 +21,8 @@ _NO_BODY = -1
 # Lists may be nested this deep. That leaves room for the reply to COMMAND, which has ten levels.
 _MAX_DEPTH = 16
 _MAX_LINE_BYTES = 2**16
+# No value is shorter than its kind and a line end.
+MIN_VALUE_BYTES = 3
 # Looking up the header of a short string or list is three times as fast as parsing it.
 _STRING_LENGTHS = {b"$%d\r\n" % length: length for length in range(256)}
 _LIST_LENGTHS = {b"*%d\r\n" % length: length for length in range(256)}
@@ -90,6 +92,9 @@ def _read_value(stream: BytesIO, size: int, line: bytes, depth: int) -> Nested:
         stream.seek(end)
         return string
     if kind == _LIST and length >= 0 and depth < _MAX_DEPTH:
+        earliest_end = stream.tell() + length * MIN_VALUE_BYTES
+        if earliest_end > size:
+            raise _Incomplete(earliest_end)
         return _read_items(stream, size, length, depth + 1)
     # This also rejects an invalid length, and a list that is nested too deeply.
     return _one_line_value(kind, text)

@@ -25,5 +25,5 @@ def raise_nofile_limit(connections: int) -> None:
         message = (
             f"{connections} connections need {needed} open files, but this process is limited to {limit}."
         )
-        hint = f"raise the limit first, with 'ulimit -n {needed}' or, for a service, LimitNOFILE="
+        hint = f"raise the limit first, with 'ulimit -n {needed:d}' or, for a service, LimitNOFILE="
         raise NodeFailed.of("too-few-open-files", message, hint=hint) from error

@@ -13,15 +13,15 @@ from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, 
 from contextlib import asynccontextmanager, contextmanager, nullcontext, suppress
 from io import BytesIO
 from itertools import chain, groupby, repeat
-from math import inf
 from operator import add
 from typing import TypeAlias, cast
 
 from clusterboot.base.deadline import note_progress, progress_counter
 from clusterboot.base.wording import count_of
 from clusterboot.errors import NodeFailed, Problem
-from clusterboot.wire.nested import Nested, parse_values
+from clusterboot.wire.nested import MIN_VALUE_BYTES, Nested, parse_values
 from clusterboot.wire.replies import Rejected, raise_errors
+from clusterboot.wire.reply_limit import FreeMemory, ReplyLimit
 from clusterboot.wire.traffic import Exchange, OnExchange
 
 RawReply: TypeAlias = bytes | int | Rejected | None
@@ -190,14 +190,14 @@ class RawConnection:
         label: str,
         commands: bytes | Pieces,
         count: int,
-        max_bytes: float = inf,
+        free_memory: FreeMemory | None = None,
         on_big_reply: OnBigReply | None = None,
     ) -> list[RawReply]:
         """Send `count` encoded commands and return the replies. `label` names the commands in messages.
 
         A reply may be a list only if `label` is SCAN or EXEC. The items of the list are then returned as
-        separate replies. Error replies are `Rejected` values. The call fails if the replies total more than
-        `max_bytes`.
+        separate replies. Error replies are `Rejected` values. Pass `free_memory` if the replies have user
+        data (see `ReplyLimit`).
 
         The bytes that are sent and received count as progress for the run's deadline, because a single key
         can take minutes on a slow network.
@@ -210,27 +210,34 @@ class RawConnection:
         samples = [bytes(piece[:_SAMPLE_BYTES]) for piece in pieces[:_SAMPLED_PIECES]]
         on_sent = progress_counter("send", self.node, size, *samples)
         on_received = progress_counter("receive", self.node, size, *samples)
+        limit = ReplyLimit(self.node, label, count, free_memory)
         is_big_request = size > _SMALL_REQUEST_BYTES
         send_queue_watch = self._watch_send_queue(on_sent) if is_big_request else nullcontext()
         async with self._translate_errors():
             with send_queue_watch:
                 for piece in pieces:
                     await write_chunks(self._writer, piece, on_sent)
-                replies = await self._read_replies(label, count, max_bytes, on_received, on_big_reply)
+                replies = await self._read_replies(label, count, limit, on_received, on_big_reply)
         self._log(label, size=size, count=count, replies=replies, start=start)
         return replies
 
-    async def ask_nested(self, label: str, commands: bytes | Pieces, count: int) -> list[Nested]:
-        """Like `ask`, but slower, and for any commands. The replies may be nested lists of any size."""
+    async def ask_nested(
+        self, label: str, commands: bytes | Pieces, count: int, free_memory: FreeMemory | None = None
+    ) -> list[Nested]:
+        """Like `ask`, but slower, and for any commands. The replies may be nested lists."""
         start = asyncio.get_running_loop().time()
         rest = b""  # received, but not parsed yet
         missing = 1  # the next reply needs at least this many more bytes
         replies: list[Nested] = []
         request = commands if isinstance(commands, bytes) else b"".join(commands)
+        limit = ReplyLimit(self.node, label, count, free_memory)
         async with self._translate_errors():
             self._writer.write(request)
             while len(replies) < count:
+                limit.check(missing)
+                unparsed_size = len(rest)
                 rest = await self._read_more(rest, missing, lambda _: note_progress())
+                limit.received += len(rest) - unparsed_size
                 values, ends, missing = parse_values(rest)
                 replies += values
                 if ends:
@@ -297,14 +304,14 @@ class RawConnection:
         """Select a database on a new connection."""
         if database:  # skip SELECT for database 0, because SELECT requires a permission
             command = encode_command(b"SELECT", b"%d" % database)
-            replies = await self.ask("SELECT", command, count=1, max_bytes=_MAX_LINE_BYTES)
+            replies = await self.ask("SELECT", command, count=1)
             raise_errors(self.node, *replies)
 
     async def _read_replies(
         self,
         label: str,
         count: int,
-        max_bytes: float,
+        limit: ReplyLimit,
         on_progress: Callable[[int], object],
         on_big_reply: OnBigReply | None,
     ) -> list[RawReply]:
@@ -312,13 +319,11 @@ class RawConnection:
         rest = b""  # received, but not parsed yet
         missing = 1  # the next reply needs at least this many more bytes
         expected_count = count  # changes if a reply is a list, whose items count as replies
-        bytes_allowed = max_bytes  # how many more bytes may arrive
         while len(replies) < expected_count:
             # If all the declared bytes of a string have arrived and the string still has not ended, it is
             # longer than its header says.
-            string_exceeds_its_length = missing <= 0
-            if string_exceeds_its_length or missing > bytes_allowed:
-                raise ValueError("reply is too long")
+            if missing <= 0:
+                raise ValueError("string is longer than its declared length")
             if missing > _CHUNK_BYTES:
                 # Only a string can be this long. `rest` holds the string's header and its first bytes.
                 _header, _, beginning = rest.partition(b"\r\n")
@@ -326,14 +331,16 @@ class RawConnection:
                     reply_index = len(replies)
                     size = len(beginning) + missing - 2  # without the final \r\n
                     await on_big_reply(reply_index, size)
+                limit.check(missing)
                 replies.append(await self._read_big_string(beginning, missing, on_progress))
-                bytes_allowed -= missing
+                limit.received += missing
                 rest = b""
                 missing = 1
                 continue
+            later_replies = expected_count - len(replies) - 1
+            limit.check(missing + later_replies * MIN_VALUE_BYTES)
             data = await self._read_more(rest, missing, on_progress)
-            received_size = len(data) - len(rest)
-            bytes_allowed -= received_size
+            limit.received += len(data) - len(rest)
             rest, missing, extra_reply_count = self._parse(label, data, replies)
             expected_count += extra_reply_count
         has_surplus = len(replies) > expected_count
@@ -459,7 +466,8 @@ class RawConnection:
                 )
                 self._on_exchange(exchange)
             self._expect(b"+FULLRESYNC", answer)
-            return int(answer.split()[-1])  # +FULLRESYNC REPLICATION-ID OFFSET
+            _, _replication_id, offset, *_ = answer.split()
+            return int(offset)
 
     async def rdb_file(self) -> AsyncGenerator[bytes]:
         """Yield the file that `psync` requested, in chunks."""

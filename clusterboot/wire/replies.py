@@ -7,7 +7,7 @@ from collections.abc import Iterable, Sequence
 from typing import Self, TypeAlias
 
 from clusterboot.base.causes import Cause
-from clusterboot.base.command_lines import STATUS, call_line
+from clusterboot.base.command_lines import STATUS, call_line, quote_argument
 from clusterboot.base.wording import join_few
 from clusterboot.errors import Kind, Lasting, NodeFailed, Problem, Remedy, node_problem
 from clusterboot.wire.node_commands import acl_rules_for, command_name
@@ -341,18 +341,10 @@ def _without_repeats(words: Iterable[str]) -> list[str]:
 
 def acl_remedy(user: str, rules: Iterable[str]) -> Remedy:
     """Return the remedy that grants `rules` to a user. Its quoting works in both a shell and redis-cli."""
-    arguments = [_quote_if_needed(word) for word in (user, *rules)]
+    arguments = [quote_argument(word) for word in (user, *rules)]
     line = "ACL SETUSER " + " ".join(arguments)
     hint = "run this as an administrator on each node that lacks the permission:"
     return {"hint": hint, "extra_lines": (line,)}
-
-
-def _quote_if_needed(word: str) -> str:
-    if re.fullmatch(r"[\w+@=:.,/-]+", word):
-        return word
-    # Inside double quotes, these four characters still need a backslash: " \ $ `
-    escaped = re.sub(r'(["\\$`])', r"\\\1", word)
-    return f'"{escaped}"'
 
 
 def loading_problem(node: str) -> Problem:

@@ -25,7 +25,7 @@ DEFAULT_SETTINGS = {
     "cluster-replica-no-failover": "no",
     "cluster-migration-barrier": "1",
 }
-_VALUES = {"yes", "no", "disabled", "on-empty-db", "cpu", "net", "cpu net"}
+_VALUES = {"yes", "no", "if-empty", "disabled", "on-empty-db", "cpu", "net", "cpu net"}
 
 
 @dataclass(frozen=True)

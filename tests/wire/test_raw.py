@@ -68,18 +68,16 @@ def test_a_file_that_ends_early_is_an_error(data):
 @pytest.mark.parametrize(
     "data",
     [
-        b"$999999999999\r\n",
-        b"*999999\r\n" + b":1\r\n" * 999,
-        b"+" + b"x" * 2000,
+        b"+" + b"x" * 70_000,
         b"$1\r\nxyz\r\n",
         b"HTTP\r\n",
         b"*0\r\n",
         b"+OK\r\n" * 2,
     ],
 )
-def test_odd_and_endless_replies_are_errors(data):
+def test_odd_replies_are_errors(data):
     with pytest.raises(NodeFailed) as raised:
-        received(data, 100, lambda connection: connection.ask("SCAN", b"", 1, max_bytes=1000))
+        received(data, 100, lambda connection: connection.ask("SCAN", b"", 1))
     assert raised.value.problems[0].code == "ValueError"
 
 
@@ -109,7 +107,7 @@ def test_a_big_value_is_in_memory_only_once():
     async def read(connection):
         tracemalloc.start()
         try:
-            replies = await connection.ask("DUMP", b"", 3, on_big_reply=announced)
+            replies = await connection.ask("DUMP", b"", 3, lambda: 2**30, announced)
             return replies, tracemalloc.get_traced_memory()[1]
         finally:
             tracemalloc.stop()
@@ -142,3 +140,27 @@ async def test_bytes_that_leave_the_send_buffer_count_as_progress(bytes_per_seco
                 loop.call_later(20, reader.feed_data, b"+OK\r\n")
                 replies += await connection.ask("RESTORE", command + bytes(2**16), 1)
     assert len(replies) == 2 * bytes_per_second
+
+
+@pytest.mark.parametrize("method", [RawConnection.ask, RawConnection.ask_nested])
+@pytest.mark.parametrize("free_memory", [None, lambda: 2**23])
+@pytest.mark.parametrize("kind", ["string", "list", "pieces"])
+def test_an_endless_reply_is_refused_early(method, free_memory, kind):
+    data = {"string": b"$100000000000\r\n", "list": b"*100000000000\r\n"}.get(kind)
+    if kind == "pieces":
+        data = b"*200\r\n" + b"$500000\r\n%b\r\n" % bytes(500_000) * 20
+    with pytest.raises(NodeFailed, match="a sent a reply to SCAN that is too long"):
+        received(data, 2**20, lambda connection: method(connection, "SCAN", b"", 1, free_memory))
+
+
+def test_big_elements_arrive_if_there_is_memory_for_them():
+    elements = [bytes(9 * 2**20), b"x"]
+
+    async def read(connection):
+        return await connection.ask_nested("read", b"", 1, lambda: 2**25)
+
+    assert received(encode_command(*elements), 2**20, read) == [elements]
+
+
+def test_further_words_do_not_change_the_replication_offset():
+    assert received(b"+FULLRESYNC id 5000 1\r\n", 100, RawConnection.psync) == 5000

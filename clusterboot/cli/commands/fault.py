@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shlex
 from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
@@ -113,14 +114,14 @@ def _subject_and_file(verb: str, arguments: Sequence[str]) -> tuple[str, str | N
         raise usage_error(message, f"start with one of {join_words(list(_SUBJECT_KIND_BY_VERB))}")
     kind = _SUBJECT_KIND_BY_VERB[verb]
     if kind is not None:
-        usage = f"use: clusterboot fault {verb} {kind} [FILE]"
+        usage = f"use: clusterboot fault {shlex.quote(verb)} {kind} [FILE]"
         # Reject a topology file in place of the subject. Otherwise the file's name would be taken as a key,
         # and the fault would hit the default cluster.
         if not arguments or _is_topology_file(arguments[0]):
             raise usage_error(f"'{verb}' needs a {kind.lower()} as its first argument.", usage)
         subject, *files = arguments
     else:
-        usage = f"use: clusterboot fault {verb} [FILE]"
+        usage = f"use: clusterboot fault {shlex.quote(verb)} [FILE]"
         subject = ""
         files = list(arguments)
     if len(files) > 1:

@@ -56,7 +56,7 @@ class _Arguments(NamedTuple):
         if self.login.password_env and self.login.password_env in os.environ:
             flags += self.login.flags()
         if self.existing:
-            flags += f" --existing {self.existing}"
+            flags += f" --existing {shlex.quote(self.existing)}"
         if self.server:
             flags += f" --server {shlex.quote(self.server)}"
         flags += self.selection.flags

@@ -5,6 +5,7 @@ For a standalone server, it explains how to turn the server into a cluster.
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import AsyncGenerator
 from contextlib import aclosing, nullcontext
 from functools import partial
@@ -130,7 +131,8 @@ def _explain_placeholder(shell: Shell, address: Path, login: Login, *, ask_pass:
     flags = login.flags()
     if ask_pass:
         flags += " --ask-pass"
-    shell.note(f"  TOPOLOGY stands for the file written by 'clusterboot init --from {address}{flags}'")
+    init_line = f"clusterboot init --from {shlex.quote(str(address))}{flags}"
+    shell.note(f"  TOPOLOGY stands for the file written by '{init_line}'")
 
 
 def _print_standalone(shell: Shell, result: StandaloneResult) -> int:

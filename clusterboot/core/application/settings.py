@@ -110,7 +110,7 @@ def show_value(value: str) -> str:
 
 def persistence_of(settings: Mapping[str, str]) -> str:
     """Return the setting that preserves a node's keys across a restart: "appendonly", "save" or ""."""
-    if settings.get("appendonly") == "yes":
+    if settings.get("appendonly", "no") != "no":
         return "appendonly"
     if settings.get("save"):
         return "save"

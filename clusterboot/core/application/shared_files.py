@@ -74,7 +74,7 @@ def _shared_files(neighbors: list[View]) -> Iterator[tuple[tuple[str, ...], str,
         if is_shared and any(view.config.get("save") or view.me.is_replica for view in group):
             names = tuple(view.name for view in group)
             yield names, path, "dbfilename"
-    with_aof = (view for view in neighbors if view.config.get("appendonly") == "yes")
+    with_aof = (view for view in neighbors if view.config.get("appendonly", "no") != "no")
     by_aof_path = group_pairs((_path(view, "appenddirname", "appendfilename"), view) for view in with_aof)
     for path, group in by_aof_path.items():
         is_shared = len(group) > 1

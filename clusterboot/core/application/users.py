@@ -4,21 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from enum import StrEnum
-from itertools import combinations
-from typing import NamedTuple
 
 from clusterboot.base.command_lines import call_line
 from clusterboot.base.wording import join_few, with_verb
+from clusterboot.core.application.acl_list import ANY_LOGIN, User, Users
 from clusterboot.core.application.odd_nodes import name_group, odd_groups
 from clusterboot.core.nodes.parsing import parse_client
 from clusterboot.core.nodes.views import Views, group_pairs, to_int
 from clusterboot.errors import Problem, refusal, warning
 from clusterboot.topology import Auth, Node, Topology
 
-_ANY_LOGIN = "nopass"  # a user with this flag accepts any password
-# These flags do not count as rules. The payload flags depend on how a user was created, and do not limit what
-# the user may do.
-_NON_RULE_FLAGS = {"on", "off", "sanitize-payload", "skip-sanitize-payload"}
 # The commands that monitoring tools, replicas and administrators send. "null" is included because CLIENT LIST
 # shows NULL until a client sends its first command.
 _NON_DATA_COMMANDS = {
@@ -48,67 +43,9 @@ _KEY_MOVING_COMMANDS = {"migrate", "restore-asking"}
 _MAX_IDLE_SECONDS = 300
 
 
-class User(NamedTuple):
-    """An ACL user. `passwords` has the hashes, which are secrets."""
-
-    enabled: bool
-    passwords: frozenset[str]
-    # A set for the main rules, and a set for each selector (see `_comparable_rules`).
-    rules: frozenset[frozenset[object]]
-
-    def grants(self, signs: str) -> set[str]:
-        """Return the rules that start with any character in `signs`.
-
-        The signs are + for commands, ~ or % for keys, and & for channels.
-        """
-        granted = set()
-        for selector in self.rules:
-            for rule in selector:
-                # Skip the items that are not strings. Those are pairs of rules (see `_comparable_rules`).
-                if isinstance(rule, str) and rule[0] in signs:
-                    granted.add(rule)
-        return granted
-
-    def __repr__(self) -> str:
-        return f"User(enabled={self.enabled})"
-
-
-Users = Mapping[str, User]
 # Three items: the nodes on which a user differs, a verb that says how, and the other nodes. The verb is None
 # if the user's ACL rules differ.
 _Difference = tuple[tuple[str, ...], str | None, tuple[str, ...]]
-
-
-def parse_users(lines: Sequence[str]) -> dict[str, User]:
-    """Return the users in a reply to ACL LIST, whose lines are "user NAME on #HASH RULES (MORE RULES)"."""
-    users = {}
-    for line in lines:
-        name, _, definition = line.removeprefix("user ").partition(" ")
-        main_part, *selectors = definition.split(" (")
-        words = main_part.split()
-        passwords = frozenset(word for word in words if word.startswith("#") or word == _ANY_LOGIN)
-        main_rules = [word for word in words if word not in passwords and word not in _NON_RULE_FLAGS]
-        rules = {_comparable_rules(main_rules)}
-        for selector in selectors:
-            selector_rules = selector.removesuffix(")").split()
-            rules.add(_comparable_rules(selector_rules))
-        users[name] = User(enabled="on" in words, passwords=passwords, rules=frozenset(rules))
-    return users
-
-
-def _comparable_rules(rules: Sequence[str]) -> frozenset[object]:
-    """Return the rules as a set, so that they can be compared regardless of their order.
-
-    The order is compared only where a category may override an earlier rule. So the set has every rule as a
-    string, and also a pair (earlier, later) for each such case.
-    """
-    comparable: set[object] = set(rules)
-    command_rules = [rule for rule in rules if rule[0] in "+-"]
-    for earlier, later in combinations(command_rules, 2):
-        opposite_signs = earlier[0] != later[0]
-        if opposite_signs and later.startswith(("+@", "-@")):  # @ marks a category
-            comparable.add((earlier, later))
-    return frozenset(comparable)
 
 
 def is_data_command(command: str) -> bool:
@@ -158,26 +95,54 @@ class Lockout(StrEnum):
 
 
 def locked_out(source: Users, target: Users) -> dict[str, Lockout]:
-    """Return the users who can work on `source` but not on `target`, each with the reason."""
+    """Return the users who can work on `source` but not on `target`, each with the reason.
+
+    If unknown rules leave that open, the user is in `unverified_users` instead.
+    """
     faults = {}
     for name, user in source.items():
-        can_log_in = user.enabled and bool(user.passwords)
-        if not can_log_in:
-            continue
-        if name not in target:
-            faults[name] = Lockout.MISSING
-        elif not target[name].enabled:
-            faults[name] = Lockout.DISABLED
-        elif not _accepts_a_password(target[name], user.passwords):
-            faults[name] = Lockout.OTHER_PASSWORD
-        elif user.grants("+") and not target[name].grants("+"):
-            faults[name] = Lockout.NO_COMMANDS
+        can_log_in = user.enabled and bool(user.passwords or user.unknown)
+        if can_log_in and (fault := _lockout(user, target.get(name))):
+            faults[name] = fault
     return faults
+
+
+def _lockout(user: User, on_target: User | None) -> Lockout | None:
+    if on_target is None:
+        return Lockout.MISSING
+    if not on_target.enabled:
+        return Lockout.DISABLED
+    may_have_other_login = on_target.unknown and not on_target.passwords
+    if user.passwords and not may_have_other_login and not _accepts_a_password(on_target, user.passwords):
+        return Lockout.OTHER_PASSWORD
+    if user.grants("+") and not on_target.grants("+") and not on_target.unknown:
+        return Lockout.NO_COMMANDS
+    return None
+
+
+def unverified_users(source: Users, target: Users) -> list[str]:
+    """Return the users who differ on `target`, and for whom unknown rules decide whether they can work."""
+    names = []
+    for name, user in source.items():
+        on_target = target.get(name)
+        if not user.enabled or on_target is None or on_target == user or _lockout(user, on_target):
+            continue
+        works_by_known_rules = _accepts_a_password(on_target, user.passwords) and on_target.grants("+")
+        if not works_by_known_rules and (user.unknown or on_target.unknown):
+            names.append(name)
+    return names
+
+
+def unverified_user_warning(node: str, names: Sequence[str]) -> Problem:
+    """Return the warning for the result of `unverified_users`."""
+    message = f"cannot tell whether {name_users(names)} can work on {node}, because ACL LIST has rules that "
+    message += "clusterboot does not know."
+    return warning("users-differ", message, node, hint=f"check with '{definitions_line(node)}'")
 
 
 def _accepts_a_password(user: User, passwords: frozenset[str]) -> bool:
     """Whether `user` can log in with at least one of `passwords`."""
-    return _ANY_LOGIN in user.passwords or bool(user.passwords & passwords)
+    return ANY_LOGIN in user.passwords or bool(user.passwords & passwords)
 
 
 def declared_users(nodes: Collection[Node]) -> set[str]:
@@ -263,7 +228,7 @@ def _differences(
     enabled = {name: user for name, user in present.items() if user.enabled}
     passwords = {name: user.passwords for name, user in enabled.items()}
     for odd, others in odd_groups(passwords, views):
-        is_open = _ANY_LOGIN in passwords[odd[0]]
+        is_open = ANY_LOGIN in passwords[odd[0]]
         verb = "requires no password for" if is_open else "has a different password for"
         yield odd, verb, others
     # Compare rules only between nodes of the same version, because versions print equal rules differently.
@@ -273,7 +238,7 @@ def _differences(
         version = (view.kind, view.version)
         by_version.setdefault(version, []).append(view.name)
     for names in by_version.values():
-        rules = {name: enabled[name].rules for name in names}
+        rules = {name: (enabled[name].rules, enabled[name].unknown) for name in names}
         for odd, others in odd_groups(rules, views):
             yield odd, None, others
 
@@ -284,4 +249,6 @@ def missing_user_refusal(target: str, source: str, user: str, fault: Lockout) ->
     message += "over slots."
     hint = "give it the same user, with ACL SETUSER and in its config file or aclfile, then rerun the same "
     hint += f"command. '{definitions_line(source)}' shows the definition"
+    if fault is Lockout.NO_COMMANDS:
+        hint += " and any roles"
     return refusal("user-missing", message, node=target, peer=source, hint=hint)

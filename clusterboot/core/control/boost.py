@@ -20,6 +20,7 @@ from clusterboot.core.control.boost_problems import (
     not_borrowed_warning,
     not_reverted_problem,
     reverted_for_others_warning,
+    unknown_value_warning,
 )
 from clusterboot.core.control.revert import Configurator, Reverter
 from clusterboot.core.nodes import borrowed, timeouts
@@ -159,7 +160,7 @@ class Boost:
             original = borrowed.original_timers(view, current)
             wanted = borrowed.lowered_values(original, timeout_ms, high=self.high_timeout_ms)
             if wanted is None:
-                # Either a value is too large for the mark, or the node does not show its timeout.
+                # Either a value does not fit into the mark, or the node does not show its timeout.
                 key = borrowed.oversized_setting(original) or NODE_TIMEOUT
                 value = original.get(key, "hidden")
                 self._reason = f"{view.name} has {key} {value}, which a run cannot restore"
@@ -376,6 +377,8 @@ class Boost:
     async def _borrow(self, name: str, slot_stats: str, options: Mapping[str, bool]) -> None:
         current, _ = await self._configurator.read(name)  # empty if the node does not show its settings
         original = borrowed.originals_to_pin(current, slot_stats=bool(slot_stats), **options)
+        for setting, value in borrowed.unknown_pins(current, **options).items():
+            self.warnings.append(unknown_value_warning(name, setting, value))
         if current and not original:
             return  # there is nothing to override
         wanted = borrowed.pinned_values(original, current, slot_stats)

@@ -26,6 +26,14 @@ def not_borrowed_warning(name: str, reason: str, slot_stats: str, options: Mappi
     return warning("not-held", f"could not temporarily {action} on {name}: {reason}.", node=name, hint=hint)
 
 
+def unknown_value_warning(name: str, setting: str, value: str) -> Problem:
+    """Return the warning that a setting was left alone, because its value could not have been restored."""
+    message = (
+        f"could not temporarily change {setting} on {name}: clusterboot does not know the value {value}."
+    )
+    return warning("not-held", message, node=name, hint=f"after this run, check the cluster with '{STATUS}'")
+
+
 def _describe_borrowing(slot_stats: str, options: Mapping[str, bool]) -> str:
     """Return a verb phrase for the most important change that `Boost.borrow` asked for."""
     if options["stale_reads"] and options["elections"]:

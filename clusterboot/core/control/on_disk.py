@@ -20,7 +20,7 @@ from clusterboot.core.control.replica_wait import wait_for_replicas
 from clusterboot.core.control.write_disks import read_persistence, wait_for_aof, wait_for_saves
 from clusterboot.core.nodes.data_files import Persistence
 from clusterboot.core.nodes.parsing import parse_fields
-from clusterboot.core.nodes.views import View, Views, group_pairs, to_int
+from clusterboot.core.nodes.views import View, Views, group_pairs, shows_failure, to_int
 from clusterboot.core.safety import unsaved_keys
 from clusterboot.errors import NodeFailed, Problem, raise_problems
 from clusterboot.events import Note, Reporter, Warn
@@ -36,7 +36,7 @@ async def failed_save_refusals(fleet: Asker, nodes: Iterable[View]) -> list[Prob
     """Return a refusal for each of these nodes that would have to save, but whose last save has failed."""
     refusals = []
     for view in nodes:
-        if view.info.get("rdb_last_bgsave_status") == "err":
+        if shows_failure(view.info, "rdb_last_bgsave_status"):
             disk = await read_persistence(fleet, view)
             if disk.needs_bgsave:
                 refusals.append(unsaved_keys.failed_save_refusal(disk))
@@ -178,7 +178,7 @@ class Saver:
         await wait_for_aof(self._fleet, disk.view, self._report)
         await poll_while(holds_writes_back, seconds=_AOF_BUFFER_SECONDS)
         fields = await self._check_node(disk)
-        if fields.get("aof_last_write_status") == "err":
+        if shows_failure(fields, "aof_last_write_status"):
             raise NodeFailed(unsaved_keys.failed_aof_problem(disk.view.name))
 
     async def _check_node(self, disk: Persistence) -> dict[str, str]:

@@ -21,7 +21,7 @@ from clusterboot.core.nodes.data_files import (
 from clusterboot.core.nodes.parsing import parse_fields, parse_info
 from clusterboot.core.nodes.replication_history import AOF_PREAMBLE
 from clusterboot.core.nodes.saves import describe_save, is_saving, is_writing_aof, save_progress
-from clusterboot.core.nodes.views import View
+from clusterboot.core.nodes.views import View, shows_failure
 from clusterboot.core.safety.unsaved_keys import failed_aof_problem
 from clusterboot.errors import Exit, Lasting, NodeFailed, Problem, node_problem
 from clusterboot.events import Note, Reporter
@@ -109,7 +109,7 @@ async def _wait_while(
         has_advanced = deadline.note_progress(*counters)
         if has_advanced:
             note_progress()  # for the deadline of the whole run
-        awaits_aof_retry = fields.get("aof_last_bgrewrite_status") == "err" and not is_saving(fields)
+        awaits_aof_retry = shows_failure(fields, "aof_last_bgrewrite_status") and not is_saving(fields)
         if awaits_aof_retry and deadline.idle_seconds > _MAX_AOF_RETRY_SECONDS:
             raise NodeFailed(failed_aof_problem(view.name))
         if deadline.expired:
@@ -154,7 +154,7 @@ async def persist(
     if REWRITE_AOF not in commands:
         return ()  # only a rewrite continues in the background
     fields = await wait_for_saves(fleet, view, report)
-    if fields.get("aof_last_bgrewrite_status") == "err":
+    if shows_failure(fields, "aof_last_bgrewrite_status"):
         problem = outdated_disk_warning(disk, "the rewrite of its AOF failed", fleet.tls)
         steps = f"check the log and disk of {view.name}"
         raise NodeFailed(problem._replace(exit=Exit.NODE, server_steps=steps))  # the warning, as an error

@@ -355,7 +355,7 @@ def _too_few_replicas(facts: Facts) -> Iterator[Problem]:
         else:
             step = "if you cannot risk losing any write, start or add replicas instead, and stop here"
             hint = f"lower min-replicas-to-write to {replica_count}, both at runtime and in the config file"
-            lines = (call_line([view.name], f"CONFIG SET min-replicas-to-write {replica_count}"),)
+            lines = (call_line([view.name], f"CONFIG SET min-replicas-to-write {replica_count:d}"),)
             problem = problem.with_hint(hint, server_steps=step, commands=lines)
             yield problem._replace(lasting=Lasting.UNTIL_FIXED)
 

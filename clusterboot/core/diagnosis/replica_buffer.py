@@ -146,4 +146,6 @@ def _next_limit_mb(buffer: BufferStats) -> int:
 
 
 def _config_line(buffer: BufferStats) -> str:
-    return call_line([buffer.primary], f"CONFIG SET {LIMIT_SETTING} 'replica {_next_limit_mb(buffer)}mb 0 0'")
+    return call_line(
+        [buffer.primary], f"CONFIG SET {LIMIT_SETTING} 'replica {_next_limit_mb(buffer):d}mb 0 0'"
+    )

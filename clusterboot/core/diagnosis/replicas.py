@@ -8,7 +8,7 @@ from typing import Any
 
 from clusterboot.base.addresses import Endpoint
 from clusterboot.base.causes import Cause
-from clusterboot.base.command_lines import UP
+from clusterboot.base.command_lines import UP, quote_argument
 from clusterboot.base.wording import duration
 from clusterboot.core.diagnosis import failed_syncs, replica_tls
 from clusterboot.core.diagnosis.bus import Evidence
@@ -302,7 +302,8 @@ def _lacks_permission(replica: _Replica) -> Iterator[Problem]:
             f"{replica.name} logs in as the user {user}, which is not allowed to replicate"
         )
         hint = (
-            f"run 'ACL SETUSER {user} +psync +replconf +ping' on {replica.primary} and on every node that "
+            f"run 'ACL SETUSER {quote_argument(user)} +psync +replconf +ping' on {replica.primary} "
+            "and on every node that "
             f"could become a primary; {replica.evidence.rerun}"
         )
         yield replica.sync_problem("replica-turned-away", detail, hint, lasting=Lasting.UNTIL_FIXED)

@@ -288,7 +288,7 @@ def _writes_would_stop(situation: Situation) -> Iterator[Problem]:
     else:
         hint = f"lower min-replicas-to-write to {new_minimum} for this run:"
         when = "afterward"
-    commands = (call_line(stricter, f"CONFIG SET min-replicas-to-write {new_minimum}"), REBALANCE)
+    commands = (call_line(stricter, f"CONFIG SET min-replicas-to-write {new_minimum:d}"), REBALANCE)
     staying = [name for name in stricter if name not in situation.topology.leaving]
     original_settings = {name: {"min-replicas-to-write": needed[name]} for name in staying}
     # The text shows `commands` and then how to restore the setting. Scripts get only `commands`.

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Mapping, Sequence
+from shlex import quote
 from typing import NamedTuple
 
 from clusterboot.base.addresses import BUS_OFFSET, BUS_PROTECTED_MODE
@@ -26,7 +27,7 @@ from clusterboot.errors import Exit, Problem, node_problem, warning
 from clusterboot.topology import Node, Topology
 
 # For example, "cmdstat_get:calls=21,usec=175".
-_CALLS = re.compile(r"^cmdstat_(?P<command>[^:\n]+):calls=(?P<calls>\d+)", re.MULTILINE)
+_CALLS = re.compile(r"^cmdstat_(?P<command>[^:\n]+):(?:.*,)?calls=(?P<calls>\d+)", re.MULTILINE)
 SAME_SLOT_LIMIT = "all keys in one command or transaction must be in the same hash slot"
 HASH_TAG_HINT = "give related keys the same hash tag, as in {user1}:name"
 # A cluster node rejects these commands.
@@ -89,7 +90,7 @@ def conversion_report(
     is_replica = info.get("role") == "slave"
     if is_fenced(view):
         primary = view.sync_source if is_replica else node.address
-        undo = f"clusterboot migrate {primary}{login} --undo"
+        undo = f"clusterboot migrate {quote(str(primary))}{login} --undo"
         fenced = fenced_problem([name], undo)._replace(exit=Exit.NODE)
         return StandaloneResult(topology, nodes=(row,), reasons=(fenced,))
     needed = [f"'{setting}'" for setting in _needed_settings(view)]
@@ -125,7 +126,7 @@ def _needed_settings(view: View) -> Iterator[str]:
 def _steps(node: Node, view: View, needed: Sequence[str], login: str, ask_pass_option: str) -> Iterator[str]:
     """Yield the steps to convert the server. `needed` has the settings that every node needs, in quotes."""
     if view.info.get("role") == "slave":
-        status = f"clusterboot status {view.sync_source}{login}{ask_pass_option}"
+        status = f"clusterboot status {quote(str(view.sync_source))}{login}{ask_pass_option}"
         yield f"start with its primary: run '{status}' for the steps"
         return
     settings = list(needed)  # this server may also need its own bus port
@@ -148,8 +149,8 @@ def _steps(node: Node, view: View, needed: Sequence[str], login: str, ask_pass_o
     yield f"run 'SHUTDOWN SAVE' on it ({reason}), and start it again"
     up = "clusterboot up topology.yaml"
     yield (
-        f"run 'clusterboot init {address}{login}', then '{up}{ask_pass_option}'. Clients get errors until "
-        "you do"
+        f"run 'clusterboot init {quote(address)}{login}', then '{up}{ask_pass_option}'. "
+        "Clients get errors until you do"
     )
     yield (
         f"to grow the cluster, start empty servers with {join_words(needed)}. Add them to topology.yaml, set "
@@ -168,11 +169,13 @@ def _start_problems(node: Node, view: View) -> Iterator[Problem]:
     if other_key_count and not _supports_databases(view):
         databases = sorted(number for number, keys in view.databases.items() if number != 0 and keys > 0)
         client = redis_cli_line(node.host, node.port, node.auth)
-        moves = (
-            f"{client} -n {number} --scan | sed 's/.*/MOVE \"&\" 0/' | {client} -n {number} | sort | uniq -c"
-            for number in databases
-        )
-        hint = "first delete them, or move them (MOVE replies 0 if the name is taken):"
+        moves = []
+        for number in databases:
+            in_database = f"{client} -n {number:d}"
+            # With --no-raw, redis-cli quotes each name exactly as it expects names in its own input.
+            listing = f"{in_database} --no-raw --scan"
+            moves.append(f"{listing} | sed 's/.*/MOVE & 0/' | {in_database} | sort | uniq -c")
+        hint = "first move them. If MOVE replies 0, the name is taken; rename that key and repeat:"
         noun = "key" if other_key_count == 1 else "keys"
         database_names = join_words([f"db{number}" for number in databases])
         other_keys = f"{other_key_count:,} {noun} outside database 0 (in {database_names})"

@@ -10,6 +10,7 @@ from typing import NamedTuple
 from clusterboot.base.causes import Cause
 from clusterboot.base.deadline import progress_counter
 from clusterboot.base.slots import Slots, slot_of
+from clusterboot.core.keys.modules import first_module_type
 from clusterboot.core.keys.node_keys import ask_in_db, ask_per_key, iter_keys, used_databases
 from clusterboot.core.nodes.views import View, to_int
 from clusterboot.errors import NodeFailed, Problem, refusal
@@ -29,6 +30,8 @@ _MEMBER_COSTS = {
     "zset": ("ZCARD", 1e-6),
     "array": ("ARCOUNT", 0.25e-6),  # since Redis 8.10
 }
+# These types, and those of modules, are estimated by their bytes alone.
+_BLOCK_TYPES = {"string", "list", "stream", "vectorset"}
 # The time per byte in the worst case: a value with the smallest possible members. Unless a value is stored as
 # one block, a member uses at least 24 bytes, and an array element uses at least 8 bytes.
 MAX_SECONDS_PER_BYTE = _SECONDS_PER_BYTE + 1e-6 / 24
@@ -59,7 +62,7 @@ class KeyCost(NamedTuple):
     size: int = 0
     members: int = 0
     seconds_per_member: float = 0.0
-    slowness: float = 1.0  # how many times slower the source is than an idle machine
+    slowness: float = 1.0  # how many times slower the copy is than usual, as on a busy source
 
     @property
     def seconds(self) -> float:
@@ -73,6 +76,11 @@ def max_dump_bytes(owner: View) -> float:
     Like MIGRATE, both commands block a node. They must finish before they cause a failover or time out.
     """
     return min(owner.node_timeout, ANSWER_SECONDS) / 2 / MAX_SECONDS_PER_BYTE
+
+
+def _is_known_type(name: str) -> bool:
+    is_gone = name in ("none", "")
+    return is_gone or name in _MEMBER_COSTS or name in _BLOCK_TYPES or bool(first_module_type([name]))
 
 
 async def measure_key(fleet: Asker, name: str, database: int, key: str) -> KeyCost:
@@ -89,6 +97,8 @@ async def measure_key(fleet: Asker, name: str, database: int, key: str) -> KeyCo
     size, kind = await ask_in_db(fleet, name, database, ("MEMORY", "USAGE", key), ("TYPE", key))
     if not isinstance(size, int):
         return KeyCost(key)
+    if not _is_known_type(as_text(kind)):  # it may consist of the smallest possible members
+        return KeyCost(key, size=size, slowness=MAX_SECONDS_PER_BYTE / _SECONDS_PER_BYTE)
     if as_text(kind) not in _MEMBER_COSTS:
         return KeyCost(key, size=size)
     count_command, seconds_per_member = _MEMBER_COSTS[as_text(kind)]

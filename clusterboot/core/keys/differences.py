@@ -26,9 +26,7 @@ ONLY_IN_SOURCE = "only in the source"
 ONLY_IN_TARGET = "only in the target"
 VALUE_DIFFERS = "the value differs"
 TTL_DIFFERS = "the TTL differs"
-UNCOMPARABLE = "it cannot be compared: the dumps of its module type differ"
-# The RDB types of hashes with field TTLs, in Redis and in Valkey.
-FIELD_TTL_TYPES = range(22, 26)
+UNCOMPARABLE = "it cannot be compared: clusterboot does not understand its contents"
 # A big value is read in pieces of about this many bytes, and at most this many elements.
 PIECE_BYTES = 2**20
 _PIECE_ELEMENTS = 1000
@@ -40,6 +38,8 @@ _ALIKE_STREAM_TYPES = (bytes([19]), bytes([21]))
 _HLL_HEADERS = (b"HYLL\0\0\0\0", b"HYLL\1\0\0\0")
 _HLL_COUNT_START = 8
 _HLL_COUNT_END = 16
+# Since Redis 8.6, these fields of XINFO STREAM say for how long a stream rejects duplicates.
+_STREAM_SETTINGS = {b"idmp-duration", b"idmp-maxsize"}
 _NO_COMMAND: Words = ()
 
 
@@ -47,13 +47,15 @@ class Key(NamedTuple):
     """A key to check. Two TTLs are treated as equal if they differ by at most `tolerance` milliseconds.
 
     `size` is the key's size in bytes. `field_ttls` says whether the key's hash fields may have TTLs. Its
-    first item is for the source, and its second item is for the target.
+    first item is for the source, and its second item is for the target. `member_ttls` says the same about
+    the members of a set.
     """
 
     name: bytes
     size: int
     tolerance: int
     field_ttls: tuple[bool, bool]
+    member_ttls: tuple[bool, bool] = (False, False)
 
 
 def ttl_difference(source: int, target: int, tolerance: int) -> str:
@@ -77,6 +79,13 @@ def is_read_in_pieces(kind: bytes) -> bool:
 
 def check_value(key: Key) -> Check:
     """Compare a key that at least one side had a moment ago."""
+    try:
+        return (yield from _check_by_type(key))
+    except (AttributeError, LookupError, TypeError, ValueError):
+        return UNCOMPARABLE  # a reply in an unknown form proves nothing
+
+
+def _check_by_type(key: Key) -> Check:
     source_kind, target_kind = yield from _ask_both(b"TYPE", key.name)
     if source_kind == target_kind:
         check = _CHECKS.get(source_kind, _check_dump)
@@ -85,6 +94,8 @@ def check_value(key: Key) -> Check:
         # Compare the fields even though one side lacks the key. A hash may linger after its last field has
         # expired.
         difference = yield from _check_hash(key)
+    elif {source_kind, target_kind} == {b"set", b"none"} and any(key.member_ttls):
+        difference = yield from _check_set(key)  # a set may linger in the same way
     else:
         difference = "the type differs"
     if difference:
@@ -188,11 +199,13 @@ def scores_of(members_and_scores: list[bytes]) -> list[float]:
 
 def _check_set(key: Key) -> Check:
     """Look up the source's members on the target, because each server orders them differently."""
+    if any(key.member_ttls):
+        return (yield from _check_both_ways(_check_expiring_members, key))
     count = yield from _piece_length(key, b"SCARD")
     listed = 0
     cursor = b"0"
     while True:
-        cursor, members = yield from _ask_source(b"SSCAN", key.name, cursor, b"COUNT", count)
+        cursor, members, *_ = yield from _ask_source(b"SSCAN", key.name, cursor, b"COUNT", count)
         listed += len(members)
         if members:
             are_on_target = yield from _ask_target(b"SMISMEMBER", key.name, *members)
@@ -206,17 +219,36 @@ def _check_set(key: Key) -> Check:
     return VALUE_DIFFERS if source != target or listed < target else NO_DIFFERENCE
 
 
+def _check_expiring_members(key: Key) -> Check:
+    """Look up the source's members on the target, and compare their TTLs."""
+    count = yield from _piece_length(key, b"SCARD")
+    ttl_command = (b"SPTTL", key.name, b"MEMBERS")
+    cursor = b"0"
+    while True:
+        cursor, members, *_ = yield from _ask_source(b"SSCAN", key.name, cursor, b"COUNT", count)
+        if members:
+            are_on_target = yield from _ask_target(b"SMISMEMBER", key.name, *members)
+            source_ttls, target_ttls = yield from _read_inner_ttls(ttl_command, members, key.member_ttls)
+            for exists, source_ttl, target_ttl in zip(are_on_target, source_ttls, target_ttls, strict=True):
+                difference = ttl_difference(source_ttl, target_ttl if exists else MISSING, key.tolerance)
+                if difference:
+                    return TTL_DIFFERS if difference == TTL_DIFFERS else VALUE_DIFFERS
+        if cursor == b"0":
+            return NO_DIFFERENCE
+
+
+def _check_both_ways(look_up: Callable[[Key], Check], key: Key) -> Check:
+    """Look up each side's elements on the other side, because their counts may include expired ones."""
+    difference = yield from look_up(key)
+    if difference:
+        return difference
+    swapped_key = key._replace(field_ttls=key.field_ttls[::-1], member_ttls=key.member_ttls[::-1])
+    return (yield from _with_sides_swapped(look_up(swapped_key)))
+
+
 def _check_hash(key: Key) -> Check:
     if any(key.field_ttls):
-        # Look up each side's fields on the other side. Comparing HLEN would prove nothing, because HLEN may
-        # include expired fields.
-        difference = yield from _check_fields(key)
-        if difference:
-            return difference
-        on_source, on_target = key.field_ttls
-        swapped_key = key._replace(field_ttls=(on_target, on_source))
-        reverse_check = _with_sides_swapped(_check_fields(swapped_key))
-        return (yield from reverse_check)
+        return (yield from _check_both_ways(_check_fields, key))
     source_count, target_count = yield from _ask_both(b"HLEN", key.name)
     if source_count != target_count:
         return VALUE_DIFFERS
@@ -232,7 +264,7 @@ def _check_fields(key: Key, min_fields: int = 0) -> Check:
     listed = 0
     cursor = b"0"
     while True:
-        cursor, piece = yield from _ask_source(b"HSCAN", key.name, cursor, b"COUNT", count)
+        cursor, piece, *_ = yield from _ask_source(b"HSCAN", key.name, cursor, b"COUNT", count)
         fields = piece[::2]
         listed += len(fields)
         if fields:
@@ -248,7 +280,8 @@ def _check_field_values(key: Key, fields: list[bytes], source_values: list[bytes
     target_values = yield from _ask_target(b"HMGET", key.name, *fields)
     if not any(key.field_ttls):
         return VALUE_DIFFERS if source_values != target_values else NO_DIFFERENCE
-    source_ttls, target_ttls = yield from _read_field_ttls(key, fields)
+    ttl_command = (b"HPTTL", key.name, b"FIELDS")
+    source_ttls, target_ttls = yield from _read_inner_ttls(ttl_command, fields, key.field_ttls)
     rows = zip(source_values, target_values, source_ttls, target_ttls, strict=True)  # one row per field
     for source_value, target_value, source_ttl, target_ttl in rows:
         if target_value is None:
@@ -263,13 +296,16 @@ def _check_field_values(key: Key, fields: list[bytes], source_values: list[bytes
     return NO_DIFFERENCE
 
 
-def _read_field_ttls(key: Key, fields: list[bytes]) -> _Reads[tuple[list[int], list[int]]]:
-    query: Words = (b"HPTTL", key.name, b"FIELDS", len(fields), *fields)
-    on_source, on_target = key.field_ttls
+def _read_inner_ttls(
+    command: Words, names: list[bytes], sides: tuple[bool, bool]
+) -> _Reads[tuple[list[int], list[int]]]:
+    """Return the TTLs of fields or members on the source and the target. `sides` says which ones to ask."""
+    query: Words = (*command, len(names), *names)
+    on_source, on_target = sides
     for_source = query if on_source else _NO_COMMAND
     for_target = query if on_target else _NO_COMMAND
     source, target = yield for_source, for_target
-    no_ttls = [NO_TTL] * len(fields)  # for a side that was not asked
+    no_ttls = [NO_TTL] * len(names)  # for a side that was not asked
     return source or no_ttls, target or no_ttls
 
 
@@ -285,6 +321,9 @@ def _check_stream(key: Key) -> Check:
     target = _as_dict(target_info)
     if source[b"last-generated-id"] != target[b"last-generated-id"]:
         return "the last ID differs"
+    for setting in _STREAM_SETTINGS & source.keys() & target.keys():
+        if source[setting] != target[setting]:
+            return "the settings from XCFGSET differ"
     if not (source[b"groups"] or target[b"groups"]):
         return NO_DIFFERENCE
     source_groups, target_groups = yield from _ask_both(b"XINFO", b"GROUPS", key.name)
@@ -335,7 +374,7 @@ def _same_entries(query: Callable[[bytes, int], Words], count: int) -> _Reads[bo
 
 def _as_dict(reply: list[Any]) -> dict[bytes, Any]:
     """Return the fields of a reply in which names and values alternate."""
-    return dict(zip(reply[::2], reply[1::2], strict=True))
+    return dict(zip(reply[::2], reply[1::2], strict=False))
 
 
 def _check_dump(key: Key) -> Check:

@@ -12,6 +12,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from clusterboot.base.causes import Cause
+from clusterboot.base.command_lines import quote_argument
 from clusterboot.base.wording import it_or_them, join_words
 from clusterboot.core.nodes.views import View
 from clusterboot.errors import NodeFailed, Problem, refusal
@@ -97,7 +98,8 @@ def library_refusals(
                 f"but {target.name} has {it_or_them(clashing)} in the library {other_library}"
             )
             hint = (
-                f"if the code is the same, run 'FUNCTION DELETE {other_library}' on {target.name}, "
+                f"if the code is the same, run 'FUNCTION DELETE {quote_argument(other_library)}' "
+                f"on {target.name}, "
                 f"which will get {name} instead"
             )
         message = f"{source.name} has {detail}, so functions would behave differently after the move."

@@ -15,7 +15,7 @@ from clusterboot.base.deadline import progress_counter
 from clusterboot.base.slots import NO_SLOTS, Slots, leading_slots, slot_of
 from clusterboot.core.nodes.parsing import parse_info
 from clusterboot.core.nodes.views import View
-from clusterboot.errors import NodeFailed
+from clusterboot.errors import NodeFailed, odd_reply_error
 from clusterboot.wire.ask import Asker, Pacing, as_text, ask_atomically, ask_or_raise
 from clusterboot.wire.replies import Command, Rejected, Reply, as_strings, raise_errors
 
@@ -225,9 +225,9 @@ async def scan(fleet: Asker, name: str, database: int, count: int) -> AsyncItera
     cursor = "0"
     while True:
         [reply] = await ask_in_db(fleet, name, database, ("SCAN", cursor, "COUNT", str(count)))
-        if not (isinstance(reply, list) and len(reply) == 2):
-            return
-        next_cursor, keys = reply
+        if not (isinstance(reply, list) and len(reply) >= 2):
+            raise odd_reply_error(name, "SCAN returned no cursor and keys")
+        next_cursor, keys, *_ = reply
         yield as_strings(keys)
         cursor = as_text(next_cursor)
         if cursor in ("0", ""):

@@ -44,6 +44,8 @@ ALLOW_MIGRATION = "cluster-allow-replica-migration"
 SLOT_STATS = "cluster-slot-stats-enabled"
 JOB_LOG = "cluster-slot-migration-log-max-len"
 SERVE_STALE = "replica-serve-stale-data"
+# Since Valkey 9.2, this value of NO_FAILOVER bars a replica only while its replication offset is 0.
+IF_EMPTY = "if-empty"
 
 _PINNED_ONLY = (SERVE_STALE, JOB_LOG, SLOT_STATS, ALLOW_MIGRATION)
 # The setting behind each option of `Boost.borrow`.
@@ -113,17 +115,20 @@ _SYNC_MARK: dict[str, _Values] = {
     JOB_LOG: (None, "1000"),
     **_PINNED_MARK,
 }
+_IF_EMPTY_MARK: dict[str, _Values] = {**_SYNC_MARK, NO_FAILOVER: (IF_EMPTY,)}
 # The lowest mark of each kind is far above any barrier that would still let a replica migrate. No range
 # includes a number that users choose to mean 'never', such as 99,999,999 or 1,000,000,000.
 _LOWERED_MARK_BASE = 1_100_000_000
 _PINNED_MARK_BASE = 60_000_000
 _JOB_LOG_MARK_BASE = 620_000_000
 _SYNC_MARK_BASE = 710_000_000
+_IF_EMPTY_MARK_BASE = 410_000_000
 _MARK_KINDS = (
     (_LOWERED_MARK_BASE, _LOWERED_MARK),
     (_PINNED_MARK_BASE, _PINNED_MARK),
     (_JOB_LOG_MARK_BASE, _JOB_LOG_MARK),
     (_SYNC_MARK_BASE, _SYNC_MARK),
+    (_IF_EMPTY_MARK_BASE, _IF_EMPTY_MARK),
 )
 
 
@@ -141,6 +146,8 @@ def _mark_kind(original: Settings) -> tuple[int, dict[str, _Values]]:
     """Choose the kind of mark that stores the `original` values, and return its lowest mark and fields."""
     if NODE_TIMEOUT in original:
         return _LOWERED_MARK_BASE, _LOWERED_MARK
+    if original.get(NO_FAILOVER) == IF_EMPTY:
+        return _IF_EMPTY_MARK_BASE, _IF_EMPTY_MARK
     if SYNC_DELAY in original or SERVE_STALE in original:
         return _SYNC_MARK_BASE, _SYNC_MARK
     if JOB_LOG in original:
@@ -246,20 +253,19 @@ def handshake_seconds(node_timeout: float) -> float:
 def original_timers(view: View, config: Settings) -> dict[str, str]:
     """Return a node's original values for the settings to lower, from its `config`.
 
-    On a node that is already lowered, these come from its mark. `cluster-replica-no-failover` and
-    `repl-diskless-load` are omitted if the user has changed them from the default. `repl-diskless-load` is
-    also omitted on Redis, because changing it helps only on Valkey.
+    On a node that is already lowered, these come from its mark. `cluster-replica-no-failover` is omitted if
+    the user has turned elections off. `repl-diskless-load` is omitted if the user has changed it from the
+    default, and on Redis, because changing it helps only on Valkey.
     """
     marked = decode_mark(config) or {}  # only the original values that the mark stores
     reverted = original_settings(config)  # all settings, as they would be after a revert
-    switches = [NO_FAILOVER]
-    if view.kind == "valkey" or DISKLESS_LOAD in marked:
-        switches.append(DISKLESS_LOAD)
     to_lower = [BARRIER, SYNC_DELAY, NODE_TIMEOUT]
-    for setting in switches:
-        # Lower a switch only if its original value is the default, because the mark can store nothing else.
-        if reverted.get(setting) in _LOWERED_MARK[setting]:
-            to_lower.append(setting)
+    # Any value but "yes" may allow an election. If the mark cannot store it, the node is not lowered at all.
+    if reverted.get(NO_FAILOVER) != "yes":
+        to_lower.append(NO_FAILOVER)
+    helps = view.kind == "valkey" or DISKLESS_LOAD in marked
+    if helps and reverted.get(DISKLESS_LOAD) in _LOWERED_MARK[DISKLESS_LOAD]:
+        to_lower.append(DISKLESS_LOAD)
     return {setting: reverted[setting] for setting in to_lower if setting in reverted}
 
 
@@ -276,15 +282,31 @@ def originals_to_pin(config: Settings, **wanted: bool) -> dict[str, str]:
     if NODE_TIMEOUT in marked:
         already_pinned.discard(SYNC_DELAY)  # a boost lowered the delay, so it gets reverted, not pinned
     original = {}
-    # `_SYNC_MARK` has a field for every setting that can be pinned, so it stands for all kinds of mark here.
     for option, setting in _PINS.items():
         is_needed = wanted.get(option) or setting in already_pinned
-        fits_mark = setting in reverted and reverted[setting] in _SYNC_MARK[setting]
+        fits_mark = setting in reverted and _can_pin(setting, reverted[setting])
         if is_needed and fits_mark:
             original[setting] = reverted[setting]
     if not original or BARRIER not in reverted:
         return {}
     return {**original, BARRIER: reverted[BARRIER]}
+
+
+def _can_pin(setting: str, value: str) -> bool:
+    # Between them, these two kinds of mark store every value that any other kind stores for a live node.
+    return value in _SYNC_MARK[setting] or value in _IF_EMPTY_MARK[setting]
+
+
+def unknown_pins(config: Settings, **wanted: bool) -> dict[str, str]:
+    """Return the settings that should be pinned for safety, but have a value that no mark can store."""
+    unknown = {}
+    for option in ("elections", "migration", "stale_reads"):
+        setting = _PINS[option]
+        if not wanted.get(option) or setting not in config:
+            continue
+        if not _is_borrowed(setting, config) and not _can_pin(setting, config[setting]):
+            unknown[setting] = config[setting]
+    return unknown
 
 
 def lowered_values(original: Settings, timeout: float, high: int = 0) -> dict[str, str] | None:
@@ -431,6 +453,8 @@ def no_boost_reason(topology: Topology, views: Views, *, wanted: bool, replicas:
         if replicas and NO_FAILOVER not in config:
             return f"{name} cannot turn off elections ({NO_FAILOVER} requires Redis 5.0)"
         oversized = oversized_setting(original_timers(view, config))
+        if oversized == NO_FAILOVER:
+            return f"{name} has {NO_FAILOVER} {config[NO_FAILOVER]}, which a run cannot restore"
         if oversized:
             return f"{name} has {oversized} {config[oversized]}, which is too high to save and restore"
     return None

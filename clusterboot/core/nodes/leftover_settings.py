@@ -21,6 +21,14 @@ def is_barred(view: View) -> bool:
     return "nofailover" in view.me.flags
 
 
+def stands_for_election(view: View) -> bool:
+    """Return whether a replica's current setting is known to allow an election, even if a run has set it."""
+    no_failover = view.config.get(NO_FAILOVER, "no")
+    if no_failover == borrowed.IF_EMPTY:
+        return view.repl_offset > 0
+    return no_failover == "no"
+
+
 def barred_promotion_warning(name: str) -> Problem:
     """Return a warning, without a hint, that a barred replica is promoted because no other is eligible."""
     message = f"{name} is promoted despite {NO_FAILOVER} yes, because no other replica is eligible."

@@ -13,7 +13,7 @@ from math import inf
 from typing import NamedTuple
 
 from clusterboot.base.slots import Slots, union
-from clusterboot.core.nodes.leftover_settings import is_barred
+from clusterboot.core.nodes.leftover_settings import is_barred, stands_for_election
 from clusterboot.core.nodes.views import Peer, View, Views, to_int
 
 # The default of repl-ping-replica-period. A replica can be elected only if its data is not too old, and
@@ -114,8 +114,7 @@ def members_unaware_of(replica: View, views: Views) -> list[View]:
 
 def is_electable(view: View, views: Views) -> bool:
     """Return whether a replica can be elected once most primaries report its primary as failing."""
-    # Unlike `is_barred`, use the current value: it applies whether the user or a run has set it.
-    if view.config.get("cluster-replica-no-failover") == "yes" or members_unaware_of(view, views):
+    if not stands_for_election(view) or members_unaware_of(view, views):
         return False
     factor = to_int(view.config.get("cluster-replica-validity-factor", "10"))
     if factor == 0:

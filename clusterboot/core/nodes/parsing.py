@@ -16,8 +16,11 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 
 from clusterboot.base.slots import Slots, union
 from clusterboot.core.nodes.views import Peer, View, to_int
+from clusterboot.errors import odd_reply_error
 
 _ID = re.compile(r"[0-9a-f]{40}", re.ASCII)
+_NAMED_FIELD = re.compile(r"[A-Za-z][\w-]*=")
+_OPEN_SLOT = re.compile(r"\[\d+-[<>]-\w+\]")
 # The start of a CLUSTER NODES line, such as "07c3… 10.0.0.1:6379@16379 master - 0 1700000000000 ".
 _PING_PONG = re.compile(
     r"^(?P<id>\w+) "
@@ -89,6 +92,7 @@ _INFO_FIELDS = {
     "aof_last_write_status",
     "aof_rewrite_in_progress",
     # Statistics
+    "blessed_keys",
     "blocked_clients",
     "instantaneous_ops_per_sec",
     "total_net_repl_input_bytes",
@@ -136,6 +140,14 @@ def parse_nodes(text: str, cache: LineCache | None = None) -> tuple[Peer, ...]:
     if len({peer.id for peer in peers}) != len(peers):
         raise ValueError("CLUSTER NODES has two lines with the same node ID")
     return tuple(peers)
+
+
+def read_peers(node: str, text: str, cache: LineCache | None = None) -> tuple[Peer, ...]:
+    """Like `parse_nodes`, but raise NodeFailed. `node` has sent the reply."""
+    try:
+        return parse_nodes(text, cache)
+    except ValueError as error:
+        raise odd_reply_error(node, str(error)) from error
 
 
 def with_unlinked(peers: tuple[Peer, ...], links: Iterable[object]) -> tuple[Peer, ...]:
@@ -243,7 +255,7 @@ def with_disconnected(peers: tuple[Peer, ...], lost: Collection[str]) -> tuple[P
 def _parse_peer(fields: list[str]) -> Peer:
     if len(fields) < 8:
         raise ValueError(f"a line of CLUSTER NODES has {len(fields)} fields instead of 8")
-    node_id, address_field, flag_text, primary, _ping, _pong, epoch, link, *slot_fields = fields
+    node_id, address_field, flag_text, primary, _ping, _pong, epoch, link, *other_fields = fields
     if not _ID.fullmatch(node_id):
         raise ValueError("a line of CLUSTER NODES does not start with a node ID")
     # The address field is ip:port@bus[,hostname[,aux=value…]].
@@ -252,6 +264,11 @@ def _parse_peer(fields: list[str]) -> Peer:
     ip_and_client_port, _, bus = ip_and_ports.partition("@")
     ip, _, port = ip_and_client_port.rpartition(":")
     flags = frozenset(flag_text.split(","))
+    if "myself" in flags and flags.isdisjoint(("master", "slave")):
+        raise ValueError("its own line of CLUSTER NODES has no known role")
+    slot_fields = [field for field in other_fields if not _NAMED_FIELD.match(field)]
+    if any(field.startswith("[") and not _OPEN_SLOT.fullmatch(field) for field in slot_fields):
+        raise ValueError("CLUSTER NODES shows a slot in an unknown state")
     return Peer(
         id=node_id,
         ip=ip.strip("[]"),
@@ -292,16 +309,16 @@ def parse_fields(*replies: object) -> dict[str, str]:
 def has_succeeded(stats: Mapping[str, str], command: str) -> bool:
     """Return whether the fields of INFO commandstats show a call of `command` that did not fail."""
     line = stats.get(f"cmdstat_{command}", "")
-    counts = _parse_assignments(line.split(","))
+    counts = parse_assignments(line.split(","))
     return to_int(counts.get("calls", "")) > to_int(counts.get("failed_calls", ""))
 
 
 def parse_client(line: str) -> dict[str, str]:
     """Return the fields in a line of CLIENT LIST."""
-    return _parse_assignments(line.split(" "))
+    return parse_assignments(line.split(" "))
 
 
-def _parse_assignments(assignments: Iterable[str]) -> dict[str, str]:
+def parse_assignments(assignments: Iterable[str]) -> dict[str, str]:
     """Return the values in `name=value` texts, by name."""
     values = {}
     for assignment in assignments:
@@ -327,8 +344,8 @@ def parse_info(*replies: object) -> tuple[dict[str, str], dict[int, int]]:
         if not name.startswith("db"):
             continue
         database = name.removeprefix("db")
-        if database.isdigit() and value.startswith("keys="):
-            count, _, _ = value.removeprefix("keys=").partition(",")
-            key_counts[to_int(database)] = to_int(count)
+        counts = parse_assignments(value.split(","))
+        if database.isdigit() and "keys" in counts:
+            key_counts[to_int(database)] = to_int(counts["keys"])
             used_fields[name] = value
     return used_fields, key_counts

@@ -17,6 +17,7 @@ from typing import Literal
 
 from clusterboot.base.command_lines import DOWN
 from clusterboot.base.wording import join_few, join_words, with_verb
+from clusterboot.core.nodes.untested import is_untested
 from clusterboot.core.nodes.views import View, Views, group_pairs
 from clusterboot.errors import Kind, Lasting, Problem, not_ready, refusal, warning
 
@@ -108,6 +109,15 @@ def rdb_readable(sent: RdbFormat, reader: RdbFormat) -> bool:
     reads_valkey_formats = reader in _VALKEY_ONLY
     foreign = sent > COMMON_FORMAT and is_valkey_format != reads_valkey_formats
     return sent <= reader and not foreign
+
+
+def may_load_file(written: RdbFormat, reader: View) -> bool:
+    """Return whether a server may be able to load a file in this format.
+
+    The number of an untested server's format is only assumed, so such a server may try any file of its kind.
+    """
+    is_same_kind = (written in _VALKEY_ONLY) == (reader.kind == "valkey")
+    return (is_untested(reader) and is_same_kind) or rdb_readable(written, rdb_format_of(reader))
 
 
 def readable_if_relaxed(sent: RdbFormat, reader: View) -> bool:
@@ -353,6 +363,8 @@ def _incompatibility(sender: View, reader: View) -> str:
 
 
 def _format_mismatch(sender: View, reader: View) -> str:
+    if is_untested(sender):
+        return f"{_release(reader)} is not known to read the data format of {_release(sender)}"
     return f"{_release(reader)} cannot read the data format of {_release(sender)}"
 
 

@@ -19,7 +19,7 @@ UNHEALTHY_FLAGS = frozenset({"handshake", "noaddr", "fail", "fail?"})
 _HIDES_KEYS_SINCE = (8, 4)
 _DELETES_KEYS_SINCE = {"redis": (8, 4), "valkey": (8, 0)}
 # The name and version in a "module:" line of INFO.
-_MODULE = re.compile(r"name=([^,]+),ver=(\d+)")
+_MODULE = re.compile(r"\bname=([^,]+),(?:[^,\n]*,)*?ver=(\d{1,19})")
 _BUILT_IN_MODULES = frozenset({"lua", "vectorset"})
 
 Key = TypeVar("Key")
@@ -194,7 +194,7 @@ class View:
     def cannot_save(self) -> bool:
         """Whether its last save, or its last write to the AOF, has failed."""
         info = self.info
-        return info.get("rdb_last_bgsave_status") == "err" or info.get("aof_last_write_status") == "err"
+        return shows_failure(info, "rdb_last_bgsave_status") or shows_failure(info, "aof_last_write_status")
 
     @property
     def writable(self) -> bool:
@@ -233,6 +233,11 @@ class View:
     def repl_offset(self) -> int:
         """A replica's replication offset; 0 after a restart."""
         return to_int(self.info.get("slave_repl_offset", ""))
+
+    @property
+    def replica_priority(self) -> int:
+        """Its cluster-replica-priority (since Valkey 9.2). Elections prefer the lowest; the default is 0."""
+        return to_int(self.config.get("cluster-replica-priority", ""))
 
     @property
     def in_sync(self) -> bool:
@@ -447,6 +452,11 @@ def group_pairs(pairs: Iterable[tuple[Key, Item]]) -> dict[Key, list[Item]]:
     for key, item in pairs:
         groups.setdefault(key, []).append(item)
     return groups
+
+
+def shows_failure(info: Mapping[str, str], status_field: str) -> bool:
+    """Return whether INFO has such a status, and it is not "ok". An unknown status is no success."""
+    return info.get(status_field, "ok") != "ok"
 
 
 def to_int(text: str) -> int:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import shlex
 from collections.abc import Container, Iterable, Sequence
 
 from clusterboot.base.addresses import Endpoint, is_loopback_address
@@ -27,7 +28,8 @@ async def discover(seed: Node, fleet: Asker, seconds: float, *, wait: float = 0.
     is_alone = len(seed_view.peers) == 1  # it lists only itself
     if is_alone and not seed_view.me.slots:
         message = f"{seed.name} is not part of a cluster: it knows no other nodes and has no slots."
-        hint = f"to form one, write a topology file with 'clusterboot init {seed.address}', then run '{UP}'"
+        hint = f"to form one, write a topology file with 'clusterboot init {shlex.quote(seed.address)}', "
+        hint += f"then run '{UP}'"
         raise NodeFailed.of("no-cluster", message, node=seed.name, hint=hint)
     answers, _silent = await reach_members(fleet, seed.host, [seed_view], until=until)
     # Include the seed itself, because it may be reachable only at the address that was given.

@@ -38,7 +38,7 @@ from clusterboot.core.nodes.parsing import (
     with_silent,
     with_unlinked,
 )
-from clusterboot.core.nodes.views import Views, handshake_addresses, to_int
+from clusterboot.core.nodes.views import Views, handshake_addresses, shows_failure, to_int
 from clusterboot.errors import NodeFailed, Problem, UsageError
 from clusterboot.topology import Tls, Topology
 from clusterboot.topology.address import MAX_PORT
@@ -376,7 +376,7 @@ class _Investigation:
             queries = ("CONFIG", "GET", "repl-diskless-sync-delay"), ask.INFO_PERSISTENCE, *_COUNTER_QUERIES
             delay_reply, persistence_reply, *counters = await self._fleet.ask(name, *queries)
             persistence = parse_fields(persistence_reply)
-            if persistence.get("rdb_last_bgsave_status") == "err":
+            if shows_failure(persistence, "rdb_last_bgsave_status"):
                 is_retrying = persistence.get("rdb_bgsave_in_progress") == "1"
                 self.evidence.failed_saves[name] = is_retrying
             if isinstance(delay_reply, list) and len(delay_reply) == 2:  # the setting's name and value

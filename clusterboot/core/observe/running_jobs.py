@@ -12,11 +12,11 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from typing import NamedTuple
 
-from clusterboot.base.command_lines import REBALANCE
+from clusterboot.base.command_lines import REBALANCE, quote_argument
 from clusterboot.base.slots import Slots
 from clusterboot.base.wording import join_words
 from clusterboot.core.nodes.views import View, Views, group_pairs, to_int
-from clusterboot.errors import Problem, Refused, refusal, warning
+from clusterboot.errors import Problem, Refused, odd_reply_error, refusal, warning
 from clusterboot.wire.ask import Asker
 from clusterboot.wire.replies import Command, Rejected, Reply, as_list
 
@@ -212,8 +212,16 @@ def _describe_jobs(jobs: Iterable[Job], views: Views) -> Iterator[tuple[str, str
         cancel_hint = ""
         if is_redis:
             nodes = join_words([entry.node for entry in entries])
-            cancel_hint = f"run 'CLUSTER MIGRATION CANCEL ID {job_id}' on {nodes}"
+            cancel_hint = f"run 'CLUSTER MIGRATION CANCEL ID {quote_argument(job_id)}' on {nodes}"
         yield target, detail, cancel_hint
+
+
+def slots_of_job(job: Job) -> Slots:
+    """Return the slots that a job moves. Raises NodeFailed."""
+    try:
+        return Slots.parse(job.slots.replace(" ", ","))
+    except ValueError as error:
+        raise odd_reply_error(job.node, "the slots of a migration have an unknown form") from error
 
 
 def format_ranges(ranges: str) -> str:

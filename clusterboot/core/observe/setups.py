@@ -7,9 +7,10 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
 
 from clusterboot.base.wording import join_few, join_words, with_verb
+from clusterboot.core.application.acl_list import Users, parse_users
 from clusterboot.core.application.settings import COMPARED_SETTINGS, Layout, setting_warnings
 from clusterboot.core.application.shared_files import FILE_SETTINGS, shared_file_warnings
-from clusterboot.core.application.users import Users, parse_users, user_warnings
+from clusterboot.core.application.users import user_warnings
 from clusterboot.core.nodes.views import View, Views
 from clusterboot.errors import Kind, NodeFailed, Problem, warning
 from clusterboot.topology import Topology

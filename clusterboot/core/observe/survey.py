@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from contextlib import AbstractAsyncContextManager
 from dataclasses import replace
 
@@ -51,6 +50,7 @@ _KEPT_SETTINGS = {
     "cluster-manual-failover-timeout",
     "cluster-port",
     "cluster-preferred-endpoint-type",
+    "cluster-replica-priority",
     "cluster-replica-validity-factor",
     "masteruser",
     "min-replicas-to-write",
@@ -74,13 +74,6 @@ _HISTORY_COMMANDS = {
 _PROMOTING_COMMANDS = ("cluster|failover", "cluster|reset")
 _IMPORTING_COMMANDS = ("restore", "restore-asking", "cluster|syncslots")
 _MIN_REPLICAS: Command = ("CONFIG", "GET", "min-replicas-to-write")
-# A line of a Sentinel's INFO, such as "master0:name=shop,status=ok,address=10.0.0.1:6379,slaves=2".
-_MONITORED_PRIMARY = r"""
-    ^master\d+:
-    name=(?P<service>\S+),
-    status=\w+,
-    address=(?P<host>[^,\s]+):(?P<port>\d{1,5}),
-"""
 
 
 async def survey(fleet: Asker, name: str, gate: AbstractAsyncContextManager[object]) -> View:
@@ -153,8 +146,12 @@ def sentinel_problem(name: str, info: Reply) -> Problem | None:
     fields = parsing.parse_fields(info)
     if "sentinel" not in (fields.get("redis_mode"), fields.get("server_mode")):
         return None
-    monitored = re.findall(_MONITORED_PRIMARY, as_text(info), re.MULTILINE | re.VERBOSE)
-    primaries = [f"{Endpoint(host, int(port))} ({service})" for service, host, port in monitored]
+    primaries = []
+    for line in fields.values():  # such as "name=shop,status=ok,address=10.0.0.1:6379,slaves=2"
+        monitored = parsing.parse_assignments(line.split(","))
+        if "name" in monitored and "address" in monitored:
+            host, _, port = monitored["address"].rpartition(":")
+            primaries.append(f"{Endpoint(host, to_int(port))} ({monitored['name']})")
     if primaries:
         which = "its primary" if len(primaries) == 1 else "one of its primaries"
         hint = f"use {which} instead: {join_words(primaries)}"
@@ -208,7 +205,7 @@ async def _cluster_info_problem(fleet: Asker, name: str, info: Reply, refused: R
         settings.append(f"'cluster-databases {max(configured_count, needed_count)}'")
     elif other_databases:
         first_step = f"move the keys in {describe_databases(list(other_databases))} to database 0 "
-        first_step += f"('SELECT {min(other_databases)}', 'MOVE key 0'), or delete them. Then "
+        first_step += f"('SELECT {min(other_databases):d}', 'MOVE key 0'), or delete them. Then "
     step = first_step + ENABLE_CLUSTER.format(join_words(settings))
     return problem._replace(message=message).with_hint(server_steps=step)
 
@@ -266,12 +263,7 @@ def _kept_config(answers: list[Reply]) -> dict[str, str]:
 def with_peers(fleet: Asker, view: View, cluster: Reply, nodes: Reply) -> View:
     """Return the view updated from CLUSTER INFO and CLUSTER NODES. Raises NodeFailed for invalid replies."""
     replies.raise_errors(view.name, cluster, nodes)
-    try:
-        peers = parsing.parse_nodes(as_text(nodes), fleet.peer_cache)
-    except ValueError as error:
-        message = f"{view.name} sent a reply that is not valid for a Redis or Valkey node: {error}."
-        hint = "check that the address points to the node itself, not to a proxy"
-        raise NodeFailed.of("odd-reply", message, node=view.name, hint=hint) from error
+    peers = parsing.read_peers(view.name, as_text(nodes), fleet.peer_cache)
     if view.config.get("tls-cluster") == "yes":
         # Mark the peers that have never answered as disconnected. With TLS 1.3, a node lists a link as
         # connected until the peer has rejected the node's certificate.

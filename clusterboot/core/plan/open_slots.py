@@ -58,10 +58,10 @@ def _unclear_keys_refusal(owner: str, others: Sequence[str], owner_id: str, slot
         peer=others[0],
         hint="rerun the same command",
         server_steps=join_steps(
-            f"run 'CLUSTER SETSLOT {slot} STABLE' on {owner}",
+            f"run 'CLUSTER SETSLOT {slot:d} STABLE' on {owner}",
             f"connect to {join_words(others)} with redis-cli and run "
-            f"'CLUSTER SETSLOT {slot} IMPORTING {owner_id}'",
-            f"in the same session, list the keys with 'CLUSTER GETKEYSINSLOT {slot} 1000'",
+            f"'CLUSTER SETSLOT {slot:d} IMPORTING {owner_id}'",
+            f"in the same session, list the keys with 'CLUSTER GETKEYSINSLOT {slot:d} 1000'",
             f"in the same session, run 'MIGRATE HOST PORT KEY 0 5000' for each key, with the host and port "
             f"of {owner}",
             f"if the reply is BUSYKEY, {owner} also has the key. In the same session, note the value if you "

@@ -14,7 +14,8 @@ from types import MappingProxyType
 from clusterboot.base.causes import Cause
 from clusterboot.base.command_lines import REBALANCE, RERUN_STATUS, TAKEOVER, call_line, call_lines
 from clusterboot.base.wording import count_of, duration, inflect, it_or_them, join_few, join_words, with_verb
-from clusterboot.core.nodes.borrowed import BARRIER
+from clusterboot.core.nodes.borrowed import BARRIER, NO_FAILOVER
+from clusterboot.core.nodes.leftover_settings import stands_for_election
 from clusterboot.core.nodes.lost_primaries import (
     LostPrimary,
     find_lost_primaries,
@@ -287,8 +288,8 @@ def _election_problems(
 
 def _election_obstacle(successor: View, views: Views) -> str:
     """Return why `successor` is not elected, although the primaries have a majority."""
-    if successor.config.get("cluster-replica-no-failover") == "yes":
-        return "it has 'cluster-replica-no-failover yes'"
+    if not stands_for_election(successor):
+        return f"it has '{NO_FAILOVER} {successor.config[NO_FAILOVER]}'"
     if members_unaware_of(successor, views):
         return "other members have forgotten it"
     if is_electable(successor, views):  # nothing is wrong with the replica, so the obstacle is its primary

@@ -346,7 +346,7 @@ def _delslots_command(view: View) -> str:
     if view.kind == "redis" and view.version.major < 7:
         slots = " ".join(map(str, view.me.slots))
         return f"CLUSTER DELSLOTS {slots}"
-    ranges = " ".join(f"{low} {high}" for low, high in view.me.slots.ranges)
+    ranges = " ".join(f"{low:d} {high:d}" for low, high in view.me.slots.ranges)
     return f"CLUSTER DELSLOTSRANGE {ranges}"
 
 

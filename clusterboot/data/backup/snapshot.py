@@ -17,6 +17,7 @@ from clusterboot.core.control.replica_wait import catches_up_within
 from clusterboot.core.nodes.memory import backlog_headroom, has_backlog, memory_and_limit
 from clusterboot.core.nodes.parsing import parse_fields
 from clusterboot.core.nodes.saves import is_saving, save_progress
+from clusterboot.core.nodes.untested import is_untested
 from clusterboot.core.nodes.versions import missing_modules, server_title
 from clusterboot.core.nodes.views import View, to_int
 from clusterboot.core.nodes.waiting_replicas import HOLD_MIN_SECONDS
@@ -210,8 +211,10 @@ class Snapshot:
         file = self._file
         rdb = rdb_format(file.header)
         if rdb is None:
-            message = f"{sender.name} sent data that is not an RDB file."
+            message = f"{sender.name} sent data without an RDB header that clusterboot knows."
             hint = "check that the address points to the node itself, not to a proxy"
+            if is_untested(sender):
+                hint = "set 'rdbcompression yes' on it if it has another value, or upgrade clusterboot"
             raise NodeFailed.of("odd-reply", message, node=sender.name, hint=hint)
         return Shard(
             file=file.path.name,
@@ -310,7 +313,7 @@ async def _send_replconf(connection: RawConnection, sender: View) -> None:
         words = option.encode().split()
         commands.append(encode_command(b"REPLCONF", *words))
     request = b"".join(commands)
-    replies = await connection.ask("REPLCONF", request, len(commands), max_bytes=2**16)
+    replies = await connection.ask("REPLCONF", request, len(commands))
     for reply in replies:
         if isinstance(reply, Rejected) and reply.denied:
             raise NodeFailed(permission_problem(sender.name, [reply]))

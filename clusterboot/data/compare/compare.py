@@ -6,6 +6,7 @@ from clusterboot.core.keys.differences import ONLY_IN_SOURCE, ONLY_IN_TARGET
 from clusterboot.core.nodes.views import to_int
 from clusterboot.data.compare.comparison import Comparison
 from clusterboot.data.compare.sides import Side, look_at_side
+from clusterboot.data.newer_servers import newer_server_warnings
 from clusterboot.data.results import CompareResult
 from clusterboot.data.session import Session
 from clusterboot.data.sources.live_session import LiveSession
@@ -27,6 +28,7 @@ async def compare(session: Session, source: LiveSession, target: LiveSession) ->
         for side in (source_side, target_side):
             await side.keys.origins()  # the result is unused; this raises if the keys cannot be read
             await side.refuse_unreadable()
+        session.warn(newer_server_warnings(source_side.owners, target_side.owners, "compared"))
         session.begin_phase("compare", f"{source.name} with {target.name}", "comparing the keys")
         comparison = Comparison(source=source_side, target=target_side)
         await comparison.run()

@@ -13,6 +13,7 @@ import asyncio
 from clusterboot.base.slots import slots_of
 from clusterboot.core.keys import differences
 from clusterboot.core.keys.differences import MISSING, PIECE_BYTES, Check, Key
+from clusterboot.core.keys.rdb_types import may_have_inner_ttls
 from clusterboot.data.compare.listings import Listing, listing_for
 from clusterboot.data.compare.sides import Keys, Readers
 from clusterboot.wire.ask import now
@@ -22,8 +23,9 @@ from clusterboot.wire.replies import Rejected
 # Two TTLs count as equal if they differ by at most this much, plus the time that it took to read them.
 _TOLERANCE_MS = 1000
 
-# Whether a key's fields may have TTLs on the source, and on the target.
-_FieldTtls = tuple[bool, bool]
+# Whether a key's fields or members may have TTLs on the source, and on the target.
+_InnerTtls = tuple[bool, bool]
+_ON_BOTH_SIDES = (True, True)
 
 
 async def find_differences(readers: Readers, keys: Keys, sizes: list[int]) -> dict[bytes, str]:
@@ -31,9 +33,8 @@ async def find_differences(readers: Readers, keys: Keys, sizes: list[int]) -> di
     start = now()
     source_ttls, target_ttls = await readers.ask_both("PTTL", keys)
     tolerance = _TOLERANCE_MS + int(1000 * (now() - start))
-    field_ttl_support = (readers.source.supports_field_ttls, readers.target.supports_field_ttls)
     differing = {}
-    unsettled: dict[bytes, _FieldTtls] = {}
+    unsettled: dict[bytes, _InnerTtls] = {}
     not_dumped = set()
     for key, size, source_ttl, target_ttl in zip(keys.names, sizes, source_ttls, target_ttls, strict=True):
         difference = differences.NO_DIFFERENCE
@@ -46,7 +47,7 @@ async def find_differences(readers: Readers, keys: Keys, sizes: list[int]) -> di
             holder = readers.target if source_ttl == MISSING else readers.source
             # A key that exists on only one side may be a hash whose fields have all expired, so check it.
             if holder.supports_field_ttls:
-                unsettled[key] = field_ttl_support
+                unsettled[key] = _ON_BOTH_SIDES
             else:
                 differing[key] = difference
             continue
@@ -54,19 +55,29 @@ async def find_differences(readers: Readers, keys: Keys, sizes: list[int]) -> di
             differing[key] = difference  # if the values differ too, that replaces this entry below
         if size > PIECE_BYTES:  # check a big key by value, because its DUMP would block the server
             not_dumped.add(key)
-            unsettled[key] = field_ttl_support
+            unsettled[key] = _ON_BOTH_SIDES
     unsettled |= await _compare_small_values(readers, keys.without(not_dumped))
     if not unsettled:
         return differing
     size_by_key = dict(zip(keys.names, sizes, strict=True))
     checks = {}
-    for key, field_ttls in unsettled.items():
-        facts = Key(name=key, size=size_by_key[key], tolerance=tolerance, field_ttls=field_ttls)
+    source, target = readers
+    for key, (on_source, on_target) in unsettled.items():
+        facts = Key(
+            name=key,
+            size=size_by_key[key],
+            tolerance=tolerance,
+            field_ttls=(on_source and source.supports_field_ttls, on_target and target.supports_field_ttls),
+            member_ttls=(
+                on_source and source.supports_member_ttls,
+                on_target and target.supports_member_ttls,
+            ),
+        )
         checks[key] = differences.check_value(facts)
     return differing | await _run_checks(readers, checks)
 
 
-async def _compare_small_values(readers: Readers, keys: Keys) -> dict[bytes, _FieldTtls]:
+async def _compare_small_values(readers: Readers, keys: Keys) -> dict[bytes, _InnerTtls]:
     """Return the keys that neither their dumps nor their elements show to be equal."""
     source_dumps, target_dumps = await readers.ask_both("DUMP", keys)
     unsettled = {}
@@ -78,9 +89,12 @@ async def _compare_small_values(readers: Readers, keys: Keys) -> dict[bytes, _Fi
         if listing := listing_for(source_dump, target_dump):
             listings[key] = listing
         else:
-            unsettled[key] = (_has_field_ttls(source_dump), _has_field_ttls(target_dump))
+            unsettled[key] = (
+                may_have_inner_ttls(source_dump, readers.source.server_kind),
+                may_have_inner_ttls(target_dump, readers.target.server_kind),
+            )
     for key in await _compare_elements(readers, listings):
-        unsettled[key] = (False, False)  # a hash with field TTLs has no listing
+        unsettled[key] = (False, False)  # a value with such TTLs has no listing
     return unsettled
 
 
@@ -96,13 +110,6 @@ async def _compare_elements(readers: Readers, listings: dict[bytes, Listing]) ->
     )
     rows = zip(listings.items(), source_replies, target_replies, strict=True)
     return [key for (key, listing), source, target in rows if not listing.is_same(source, target)]
-
-
-def _has_field_ttls(dump: bytes | None) -> bool:
-    if not dump:
-        return False
-    value_type = dump[0]
-    return value_type in differences.FIELD_TTL_TYPES
 
 
 async def _run_checks(readers: Readers, checks: dict[bytes, Check]) -> dict[bytes, str]:

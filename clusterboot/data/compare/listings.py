@@ -25,7 +25,10 @@ class Listing(NamedTuple):
         """Return whether two replies have the same elements. An error reply equals nothing."""
         if not isinstance(source, list) or not isinstance(target, list):
             return False
-        return source == target or self.normalized(source) == self.normalized(target)
+        try:
+            return source == target or self.normalized(source) == self.normalized(target)
+        except (TypeError, ValueError):  # a reply in an unknown form
+            return False
 
 
 def _fields(reply: list[bytes]) -> object:

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Sequence
 from contextlib import AsyncExitStack
 from itertools import compress
+from types import NoneType
 from typing import Any, NamedTuple, cast
 
 from clusterboot.base.slots import slot_of_bytes
@@ -17,13 +18,20 @@ from clusterboot.data.sources.batches import Batch
 from clusterboot.data.sources.cluster_source import ClusterSource
 from clusterboot.data.sources.live_session import LiveSession
 from clusterboot.data.sources.live_source import ServerSource, live_source
-from clusterboot.errors import raise_problems
+from clusterboot.errors import odd_reply_error, raise_problems
 from clusterboot.wire.permissions import missing_permissions
 from clusterboot.wire.raw import any_rejected, encode_command, encode_words
 from clusterboot.wire.replies import Command, Rejected, raise_errors
 
 # The first versions with HPTTL.
 _FIELD_TTLS_SINCE = {"redis": (7, 4), "valkey": (9, 0)}
+# The first version with SPTTL.
+_MEMBER_TTLS_SINCE_REDIS = (8, 12)
+_REPLY_TYPES: dict[str, set[type]] = {
+    "PTTL": {int},
+    "MEMORY USAGE": {int, NoneType},
+    "DUMP": {bytes, NoneType},
+}
 # These errors mean that a client has deleted or replaced a key or a consumer group during the comparison.
 _KEY_HAS_CHANGED = "^(WRONGTYPE|NOGROUP|ERR no such key)"
 # Only these commands are tested for permissions. They represent all reads, because the ACL rule that allows
@@ -104,6 +112,10 @@ class Reader:
         self.supports_field_ttls = any(
             view.version[:2] >= _FIELD_TTLS_SINCE[view.kind] for view in side.owners
         )
+        self.supports_member_ttls = all(
+            view.kind == "redis" and view.version[:2] >= _MEMBER_TTLS_SINCE_REDIS for view in side.owners
+        )
+        self.server_kind = side.owners[0].kind
 
     async def ask(self, command: str, keys: Keys) -> list[Any]:
         """Return each key's reply to a command such as DUMP. The reply must not be a list."""
@@ -115,7 +127,16 @@ class Reader:
             if any_rejected(replies):
                 names = [command] * len(replies)
                 _raise_errors(self._router, names, keys.slots, replies)
+            self._check_reply_types(command, keys, replies)
         return replies
+
+    def _check_reply_types(self, command: str, keys: Keys, replies: Sequence[object]) -> None:
+        expected = _REPLY_TYPES[command]
+        if expected.issuperset(map(type, replies)):  # no Python code per reply
+            return
+        for slot, reply in zip(keys.slots, replies, strict=True):
+            if type(reply) not in expected:
+                raise odd_reply_error(self._router.owners[slot], f"{command} returned an unexpected type")
 
     async def ask_nested(
         self, names: Sequence[bytes], slots: Sequence[int], encoded: Sequence[bytes]

@@ -10,8 +10,9 @@ from typing import NamedTuple, cast
 
 from clusterboot.base.slots import slot_of_bytes, slots_of
 from clusterboot.base.wording import quoted_key
-from clusterboot.core.keys.differences import FIELD_TTL_TYPES, MISSING, NO_TTL
+from clusterboot.core.keys.differences import MISSING, NO_TTL
 from clusterboot.core.keys.node_keys import batches
+from clusterboot.core.keys.rdb_types import may_have_inner_ttls
 from clusterboot.core.nodes.parsing import parse_fields
 from clusterboot.core.nodes.views import group_pairs, to_int
 from clusterboot.data.migrate.backlog import MEDIUM_KEY_BYTES, Backlog, Group, Obstacle, Replay
@@ -25,7 +26,8 @@ from clusterboot.data.restore.key_writer import KeyWriter
 from clusterboot.data.router import Form, Router
 from clusterboot.data.session import Session
 from clusterboot.data.sources.batches import KeyReader, Origin, Values
-from clusterboot.errors import NodeFailed, OutOfTime, error_from
+from clusterboot.data.sources.local_memory import memory_for_replies
+from clusterboot.errors import NodeFailed, OutOfTime, error_from, odd_reply_error
 from clusterboot.wire.ask import now
 from clusterboot.wire.raw import RawReply, any_rejected, encode_command, encode_per_key
 from clusterboot.wire.replies import Rejected, permission_problem, raise_errors
@@ -95,6 +97,9 @@ class Follower:
                 await asyncio.sleep(0)  # let the feed be read
         except Obstacle as obstacle:
             raise error_from([obstacle_problem(name, obstacle.command, obstacle.database)]) from None
+        except (AttributeError, LookupError, TypeError, ValueError) as error:
+            # Checking the form of each command beforehand would slow down every write.
+            raise odd_reply_error(name, "its replication stream has a command in an unknown form") from error
         if len(self.backlog.changed) > _MAX_CHANGED_KEYS:
             raise OutOfTime(overflow_problem(name))
 
@@ -173,9 +178,9 @@ class Follower:
         dumps: list[bytes] = []
         replayable = []
         for snapshot in snapshots:
-            # Never replay a group that has field TTLs. A field could expire on the target while the command
-            # that extends its TTL is still on the way.
-            if any(dump and dump[0] in FIELD_TTL_TYPES for dump in snapshot.dumps):
+            # Never replay a group whose fields or members may have TTLs. One of them could expire on the
+            # target while the command that extends its TTL is still on the way.
+            if any(may_have_inner_ttls(dump, self._origin.view.kind) for dump in snapshot.dumps):
                 self.backlog.never_replay(snapshot.keys)
                 continue
             replayable.append(snapshot)
@@ -300,10 +305,10 @@ class Follower:
         queries = b"".join(encode_per_key(["XINFO GROUPS"], streams))
         with self._origin.rewording_errors():
             source = await self._reader.connect()
-            replies = await source.ask_nested("XINFO", queries, len(streams))
+            replies = await source.ask_nested("XINFO", queries, len(streams), memory_for_replies)
         replays: list[Replay] = []
         for key, groups in zip(streams, replies, strict=True):
-            for words in read_count_commands(key, groups):
+            for words in read_count_commands(source.node, key, groups):
                 replays.append(([key], words))
         await self._replay(replays)
 
@@ -312,8 +317,9 @@ class Follower:
     ) -> list[RawReply]:
         """Return the source's replies. An error reply raises, unless it matches the pattern `ignore`."""
         source = await self._reader.connect()
+        free_memory = memory_for_replies if label == "EXEC" else None  # only transactions return dumps
         with self._origin.rewording_errors():
-            replies = await source.ask(label, b"".join(commands), len(commands))
+            replies = await source.ask(label, b"".join(commands), len(commands), free_memory)
             if any_rejected(replies):
                 raise_errors(source.node, *replies, ignore=ignore)
         return replies

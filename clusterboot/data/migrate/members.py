@@ -5,10 +5,10 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from dataclasses import replace
-from typing import Any, TypeVar, cast
+from typing import Any, TypeVar
 
 from clusterboot.base.causes import Cause
-from clusterboot.core.application.users import parse_users
+from clusterboot.core.application.acl_list import parse_users
 from clusterboot.core.goal.standalone import command_calls
 from clusterboot.core.nodes.parsing import parse_client, parse_fields, parse_info
 from clusterboot.core.nodes.views import View, Views
@@ -22,7 +22,7 @@ from clusterboot.data.migrate.writes import CommandTable, command_table
 from clusterboot.data.results import WriteRate
 from clusterboot.data.sources.live_session import LiveSession
 from clusterboot.data.standalone import as_cluster_node
-from clusterboot.errors import Exit, NodeFailed, Problem, raise_problems
+from clusterboot.errors import Exit, NodeFailed, Problem, odd_reply_error, raise_problems
 from clusterboot.wire.ask import (
     CLUSTER_INFO,
     CLUSTER_NODES,
@@ -145,7 +145,9 @@ async def read_command_table(session: LiveSession, views: Views) -> CommandTable
             async with session.fleet.raw(view.name) as connection:
                 [reply] = await connection.ask_nested("COMMAND", encode_command(b"COMMAND"), count=1)
             raise_errors(view.name, reply)
-        rows += cast("list[Any]", reply)
+            if not isinstance(reply, list):
+                raise odd_reply_error(view.name, "COMMAND returned no list")
+        rows += reply
     return command_table(rows)
 
 

@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Mapping, Sequence
 
 from clusterboot.base.wording import with_verb
+from clusterboot.core.application.acl_list import Users
 from clusterboot.core.application.settings import persistence_of, settings_of
-from clusterboot.core.application.users import Lockout, Users, locked_out
+from clusterboot.core.application.users import Lockout, locked_out, unverified_user_warning, unverified_users
 from clusterboot.core.nodes.views import View, group_pairs
 from clusterboot.errors import Problem, warning
 
@@ -43,6 +44,8 @@ def _user_warnings(
     for view, users in targets:
         if not users:  # this node's users are unknown
             continue
+        if unverified := [user for user in unverified_users(source_users, users) if user in used]:
+            yield unverified_user_warning(view.name, unverified)
         for user, fault in locked_out(source_users, users).items():
             # Do not warn about a different password. A new cluster often has new passwords, and the clients
             # get them together with the new address.

@@ -6,9 +6,12 @@ XREADGROUP becomes XCLAIM, and an expiry becomes DEL. So no command in the strea
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import pairwise
 from typing import Any, NamedTuple
+
+from clusterboot.errors import odd_reply_error
 
 Words = Sequence[bytes]
 
@@ -35,6 +38,11 @@ LENGTH_COMMANDS: dict[bytes, bytes] = {}
 for _length_command, _names in _REPLAYABLE.items():
     for _name in _names.split():
         LENGTH_COMMANDS[_name] = _length_command
+# These change only their first key. An unknown command may change all of its keys, whatever its name is.
+_DESTINATION_FIRST = frozenset(
+    b"SUNIONSTORE SINTERSTORE SDIFFSTORE ZUNIONSTORE ZINTERSTORE ZDIFFSTORE ZRANGESTORE GEOSEARCHSTORE "
+    b"PFMERGE".split()
+)
 _XADD_FLAGS = (b"NOMKSTREAM", b"KEEPREF", b"DELREF", b"ACKED")
 # Redis 6.2 can replicate a script instead of its writes, and a script may write keys that it does not name.
 _SCRIPTS = (b"EVAL", b"EVALSHA")
@@ -47,6 +55,9 @@ class KeyPositions(NamedTuple):
 
     keys: slice
     movable: bool
+
+
+_ANY_WORD = KeyPositions(keys=slice(0), movable=True)
 
 
 class CommandTable(NamedTuple):
@@ -67,12 +78,13 @@ class CommandTable(NamedTuple):
 def command_table(rows: Iterable[Any]) -> CommandTable:
     """Build the table from a reply to COMMAND. Commands that cannot be followed get no `positions`."""
     positions = {}
+    by_container = defaultdict(list)
     module_writes = set()
     writes = set()
     reads = set()
     multi_key = set()
     for full_name, flags, first, last, step in _with_subcommands(rows):
-        name, _, _ = full_name.partition(b"|")  # XGROUP|CREATE has the key positions for XGROUP
+        name, _, subcommand = full_name.partition(b"|")  # XGROUP|CREATE has the key positions for XGROUP
         movable = b"movablekeys" in flags
         if b"write" in flags:
             writes.add(full_name)
@@ -86,18 +98,15 @@ def command_table(rows: Iterable[Any]) -> CommandTable:
             if b"write" in flags:
                 module_writes.add(name)
             continue
-        if name in _SCRIPTS:
-            continue
-        has_fixed_keys = first != 0
-        if has_fixed_keys:
-            # `last` is inclusive, and counts from the end if it is negative. So -1 means the final word.
-            end = None if last == -1 else last + 1
-            positions[name] = KeyPositions(keys=slice(first, end, step), movable=movable)
-        elif movable:
-            no_words = slice(0)
-            positions[name] = KeyPositions(keys=no_words, movable=True)
+        if subcommand:
+            if b"write" in flags:
+                by_container[name].append(_key_positions(first, last, step, movable=movable))
+        elif name not in _SCRIPTS:
+            positions[name] = _key_positions(first, last, step, movable=movable)
+    for name, of_subcommands in by_container.items():
+        positions[name] = _common_positions(of_subcommands)
     return CommandTable(
-        positions,
+        {name: known for name, known in positions.items() if known},
         module_writes=frozenset(module_writes),
         writes=frozenset(writes),
         reads=frozenset(reads),
@@ -105,13 +114,31 @@ def command_table(rows: Iterable[Any]) -> CommandTable:
     )
 
 
+def _key_positions(first: int, last: int, step: int, *, movable: bool) -> KeyPositions | None:
+    has_fixed_keys = first != 0
+    if not has_fixed_keys:
+        return _ANY_WORD if movable else None
+    # `last` is inclusive, and counts from the end if it is negative. So -1 means the final word.
+    end = None if last == -1 else last + 1
+    return KeyPositions(keys=slice(first, end, step), movable=movable)
+
+
+def _common_positions(of_subcommands: Sequence[KeyPositions | None]) -> KeyPositions | None:
+    """Return positions that cover all of a command's subcommands, or None if one of them names no keys."""
+    if None in of_subcommands:
+        return None
+    first, *others = of_subcommands
+    return first if all(other == first for other in others) else _ANY_WORD
+
+
 def _with_subcommands(rows: Iterable[Any]) -> Iterator[tuple[bytes, list[bytes], int, int, int]]:
-    """Yield each row's name, flags and key positions."""
+    """Yield each row's name, flags and key positions. A row in another form is skipped."""
     for row in rows:
-        full_name, _arity, flags, first, last, step, *_ = row
-        yield full_name.upper(), flags, first, last, step
-        if len(row) > _SUBCOMMANDS_FIELD:
-            yield from _with_subcommands(row[_SUBCOMMANDS_FIELD])
+        match row:
+            case [bytes(full_name), _arity, list(flags), int(first), int(last), int(step), *_]:
+                yield full_name.upper(), flags, first, last, step
+                if len(row) > _SUBCOMMANDS_FIELD and isinstance(row[_SUBCOMMANDS_FIELD], list):
+                    yield from _with_subcommands(row[_SUBCOMMANDS_FIELD])
 
 
 def changed_keys(name: bytes, words: Words, positions: KeyPositions) -> Words:
@@ -119,11 +146,11 @@ def changed_keys(name: bytes, words: Words, positions: KeyPositions) -> Words:
 
     The result may have extra words. That is harmless, because it only causes needless copies.
     """
-    if name.endswith(b"STORE") or name == b"PFMERGE":
-        return words[1:2]  # the destination comes first
+    if name in _DESTINATION_FIRST:
+        return words[1:2]
     if name in (b"COPY", b"BITOP"):
         return words[2:3]  # the destination follows the source, or the operation
-    if name == b"SORT" or name.startswith(b"GEORADIUS"):
+    if name in (b"SORT", b"GEORADIUS", b"GEORADIUSBYMEMBER"):
         # Skip the command's name and its source key. The destination is the word after STORE or STOREDIST.
         pairs = pairwise(words[2:])
         return [key for option, key in pairs if option.upper().startswith(b"STORE")]
@@ -151,7 +178,7 @@ def plain_form(name: bytes, words: Words, key: bytes) -> tuple[bytes, Words]:
     if name == b"HSETEX" and words[2:4] == [b"KEEPTTL", b"FIELDS"]:
         fields_and_values = words[5:]  # they follow HSETEX key KEEPTTL FIELDS count
         return b"HSET", [b"HSET", key, *fields_and_values]
-    if name == b"SMOVE":
+    if name == b"SMOVE" and len(words) == 4:
         _, source, _destination, member = words
         plain_name = b"SREM" if key == source else b"SADD"
         return plain_name, [plain_name, key, member]
@@ -180,15 +207,20 @@ def pop_of(words: Words) -> Words:
     return [b"LPOP" if from_left else b"RPOP", words[1]]
 
 
-def read_count_commands(stream: bytes, groups: Any) -> Iterator[Words]:
+def read_count_commands(node: str, stream: bytes, groups: Any) -> Iterator[Words]:
     """Yield the commands that set the read count of each consumer group of `stream`.
 
-    `groups` is the source's reply to XINFO GROUPS, which has those counts.
+    `groups` is the reply of `node` to XINFO GROUPS, which has those counts. Raises NodeFailed.
     """
     if not isinstance(groups, list):  # an error, because the stream is gone
         return
     for row in groups:
-        group = dict(zip(row[::2], row[1::2], strict=True))  # names and values alternate
-        entries_read = group.get(b"entries-read")
-        count = b"-1" if entries_read is None else b"%d" % entries_read  # with -1, the server estimates it
-        yield b"XGROUP", b"SETID", stream, group[b"name"], group[b"last-delivered-id"], b"ENTRIESREAD", count
+        try:
+            group = dict(zip(row[::2], row[1::2], strict=False))  # names and values alternate
+            name = group[b"name"]
+            last_id = group[b"last-delivered-id"]
+            entries_read = group.get(b"entries-read")
+            count = b"-1" if entries_read is None else b"%d" % entries_read  # -1 lets the server estimate it
+        except (LookupError, TypeError) as error:
+            raise odd_reply_error(node, "XINFO GROUPS has an unknown form") from error
+        yield b"XGROUP", b"SETID", stream, name, last_id, b"ENTRIESREAD", count

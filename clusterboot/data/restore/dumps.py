@@ -9,33 +9,30 @@ from functools import cache
 from itertools import islice
 from string import ascii_lowercase, ascii_uppercase, digits
 
+from clusterboot.base.crc64 import crc64
 from clusterboot.core.nodes.versions import COMMON_FORMAT
 
 FOOTER_BYTES = 10
 _CRC_BYTES = 8
 # A key counts as big if its dump has at least this many bytes.
 BIG_KEY_BYTES = 2**14
-# The RDB types up to this number mean the same in Redis and in Valkey, because types are only ever added.
-LAST_COMMON_TYPE = 21
-_REDIS_ONLY_TYPES = {
-    22: "hashes that have or had field TTLs",
-    23: "hashes that have or had field TTLs",
-    24: "hashes that have or had field TTLs",
-    25: "hashes that have or had field TTLs",
-    26: "streams from Redis 8.6 or later",
-    27: "streams from Redis 8.6 or later",
-    28: "arrays",
-}
+_LISTPACK_COUNT = slice(4, 6)
 # A server expands intsets, ziplists and listpacks that exceed its limits. Each of these encodings has a
 # header that states the number of entries. This table has the position of that number, by RDB type.
 _ENTRY_COUNT_FIELDS = {
     11: slice(4, 8),  # a set as an intset
     12: slice(8, 10),  # a sorted set as a ziplist
     13: slice(8, 10),  # a hash as a ziplist
-    16: slice(4, 6),  # a hash as a listpack
-    17: slice(4, 6),  # a sorted set as a listpack
-    20: slice(4, 6),  # a set as a listpack
+    16: _LISTPACK_COUNT,  # a hash as a listpack
+    17: _LISTPACK_COUNT,  # a sorted set as a listpack
+    20: _LISTPACK_COUNT,  # a set as a listpack
 }
+# The hashes of Redis 8.10 that share their field names. They have strings for the names and for the values.
+_COMPACT_HASHES = (29, 31)
+# A string that is a number starts with one of these bytes, and has this many bytes in all.
+_NUMBER_BYTES = {0xC0: 2, 0xC1: 3, 0xC2: 5}
+# The types that `expanded_memory` has a rule for. 23 is Valkey 9.2's path hash.
+_ESTIMATED_TYPES = {*range(29), *_COMPACT_HASHES} - {23}
 # An expanded entry takes up to this many more bytes.
 _ENTRY_BYTES = 64
 # A header states this number if the value has too many entries to count there.
@@ -61,12 +58,6 @@ _MODULE_PREFIX = b"\x07\x81"
 # That ID has nine letters of six bits each, followed by ten bits for a version.
 _LETTER_SHIFTS = range(58, 9, -6)
 _MODULE_NAME_LETTERS = ascii_uppercase + ascii_lowercase + digits + "-_"
-_CRC_POLYNOMIAL = 0x95AC9329AC4BC9B5
-
-
-def redis_only_kind(dump: bytes) -> str:
-    """Return what values like this one are called. Its type must be above LAST_COMMON_TYPE."""
-    return _REDIS_ONLY_TYPES.get(dump[0], f"values of RDB type {dump[0]}")
 
 
 def is_string(dump: bytes) -> bool:
@@ -101,25 +92,52 @@ def max_memory(dump: bytes) -> int:
 def expanded_memory(dump: bytes, *, compresses_lists: bool) -> int:
     """Return about how many bytes a value needs once the server has unpacked it.
 
-    For a value that the server does not unpack, return the size of the dump.
+    For a value that the server does not unpack, return the size of the dump. For a newer type, assume
+    the worst.
     """
     kind = dump[0]
     if kind == _STRING:
         return max_memory(dump)  # for a string, this is simply its uncompressed size
     if kind in _ENTRY_COUNT_FIELDS:
-        return _expanded_compact_size(dump)
+        return _expanded_compact_size(dump, position=1, count_field=_ENTRY_COUNT_FIELDS[kind])
     if kind in _LISTS and not compresses_lists:
         return _unpacked_list_size(dump)
+    if kind in _COMPACT_HASHES:
+        return _compact_hash_size(dump)
+    if not has_estimate(dump):
+        return max_memory(dump)
     return len(dump)
 
 
-def _expanded_compact_size(dump: bytes) -> int:
-    size, start, _ = _read_string(dump, position=1)
-    if dump[1] == _LZF:
+def has_estimate(dump: bytes) -> bool:
+    """Return whether `expanded_memory` has a rule for the value's type."""
+    return dump[0] in _ESTIMATED_TYPES
+
+
+def _compact_hash_size(dump: bytes) -> int:
+    has_listpack_of_names = dump[1] == 0
+    if has_listpack_of_names:
+        # Count the names twice, because each value may become an entry too.
+        total = 2 * _expanded_compact_size(dump, position=2, count_field=_LISTPACK_COUNT)
+        _, _, position = _read_string(dump, position=2)
+    else:
+        field_count, position = _read_length(dump, start=2)
+        total = 2 * field_count * _ENTRY_BYTES
+    while position < len(dump) - FOOTER_BYTES:
+        if dump[position] in _NUMBER_BYTES:
+            position += _NUMBER_BYTES[dump[position]]
+        else:
+            size, _, position = _read_string(dump, position)
+            total += size
+    return total
+
+
+def _expanded_compact_size(dump: bytes, position: int, count_field: slice) -> int:
+    size, start, _ = _read_string(dump, position)
+    if dump[position] == _LZF:
         header = _unpack_header(dump[start : start + _PACKED_HEADER_BYTES])
     else:
         header = dump[start : start + _HEADER_BYTES]
-    count_field = _ENTRY_COUNT_FIELDS[dump[0]]
     entries = int.from_bytes(header[count_field], "little")
     max_entries = size // 2  # an entry takes two bytes or more
     if entries == _UNKNOWN_COUNT or entries > max_entries:
@@ -209,14 +227,6 @@ def _footer_change(rdb_format: bytes) -> int:
 
 
 def with_footer(value: bytes, rdb_format: int) -> bytes:
-    """Return `value` with a footer, which makes it a dump. `value` must be short, and start with its type."""
+    """Return `value` with a footer, which makes it a dump. `value` must start with its type."""
     data = value + rdb_format.to_bytes(2, "little")
-    crc = 0
-    for byte in data:
-        crc ^= byte
-        for _ in range(8):
-            low_bit = crc & 1
-            crc >>= 1
-            if low_bit:
-                crc ^= _CRC_POLYNOMIAL
-    return data + crc.to_bytes(_CRC_BYTES, "little")
+    return data + crc64(data).to_bytes(_CRC_BYTES, "little")

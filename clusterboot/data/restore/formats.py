@@ -8,9 +8,11 @@ from itertools import count
 from clusterboot.base.command_lines import call_line
 from clusterboot.base.slots import slot_of
 from clusterboot.base.wording import join_words
+from clusterboot.core.nodes.untested import is_untested
 from clusterboot.core.nodes.versions import (
     COMMON_FORMAT,
     RdbFormat,
+    may_load_file,
     rdb_format_of,
     rdb_readable,
     readable_if_relaxed,
@@ -41,18 +43,21 @@ async def file_format_refusal(fleet: Asker, file: RdbFile, views: Views) -> Prob
     """Return a refusal if a node cannot read a file's RDB format."""
     from_server = f" from {file.shard.server}" if file.shard else ""
     source = f"{file.path} (RDB format {file.format}{from_server})"
-    return await _format_refusal(fleet, file.format, source, views)
+    return await _format_refusal(fleet, file.format, source, _non_loaders(file.format, views), views)
 
 
 async def dump_format_refusal(fleet: Asker, origin: Origin, views: Views) -> Problem | None:
     """Return a refusal if a node cannot read a live server's DUMP format."""
     written = rdb_format_of(origin.view)
     source = f"{origin.source} (RDB format {written} from {server_title(origin.view)})"
-    return await _format_refusal(fleet, written, source, views)
+    if is_untested(origin.view):  # the number is only assumed
+        source = f"{origin.source} (the RDB format of {server_title(origin.view)})"
+    return await _format_refusal(fleet, written, source, non_readers(written, views), views)
 
 
-async def _format_refusal(fleet: Asker, written: RdbFormat, source: str, views: Views) -> Problem | None:
-    unable_by_default = non_readers(written, views)
+async def _format_refusal(
+    fleet: Asker, written: RdbFormat, source: str, unable_by_default: Sequence[View], views: Views
+) -> Problem | None:
     if not unable_by_default:
         return None
     unable_even_if_relaxed = [view for view in unable_by_default if not readable_if_relaxed(written, view)]
@@ -78,6 +83,11 @@ async def _format_refusal(fleet: Asker, written: RdbFormat, source: str, views: 
 def non_readers(written: RdbFormat, views: Views) -> list[View]:
     """Return the nodes that would receive keys, but do not read the format `written` by default."""
     return [view for view in receivers(views) if not rdb_readable(written, rdb_format_of(view))]
+
+
+def _non_loaders(written: RdbFormat, views: Views) -> list[View]:
+    """Like `non_readers`, but for the format that a file states."""
+    return [view for view in receivers(views) if not may_load_file(written, view)]
 
 
 async def _is_strict(fleet: Asker, owner: View) -> bool:
@@ -108,7 +118,7 @@ def choose_loader(
             continue
         local = _view_of(binary)
         settings = loader_settings(encodings, local)
-        if all(rdb_readable(file.format, rdb_format_of(local)) for file in files):
+        if all(may_load_file(file.format, local) for file in files):
             return Loader(binary, settings)
         if fallback is None:
             fallback = Loader(binary, {**settings, VERSION_CHECK: "relaxed"})
@@ -126,12 +136,12 @@ def loader_obstacle(binary: Binary, formats: Mapping[str, RdbFormat], views: Vie
     local = _view_of(binary)
     local_format = rdb_format_of(local)
     for path, written in formats.items():
-        if not rdb_readable(written, local_format) and not readable_if_relaxed(written, local):
+        if not may_load_file(written, local) and not readable_if_relaxed(written, local):
             return f"the local {binary.title} cannot load {path}"
     unable = non_readers(local_format, views)  # the target nodes that cannot read this server's dumps
     # If the target does not read some file's format by default, its version check must be relaxed.
     # Otherwise, `file_format_refusal` would already have refused that file.
-    if any(non_readers(written, views) for written in formats.values()):
+    if any(_non_loaders(written, views) for written in formats.values()):
         unable = [view for view in unable if not readable_if_relaxed(local_format, view)]
     if unable:
         return f"the local {binary.title} writes a format that {server_title(unable[0])} cannot read"

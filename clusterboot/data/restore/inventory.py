@@ -96,7 +96,7 @@ class Inventory:
         self._routers = Routers(session, views)
         self.encodings = encodings
         self.checks = checks
-        self.shards = 0
+        self.source_views: list[View] = []  # one for each shard
         self.keys = 0
         self.outdated = 0
         self.expired = 0
@@ -118,7 +118,7 @@ class Inventory:
         """
         session = self._session
         origins = await source.origins()
-        self.shards += len(origins)
+        self.source_views += [origin.view for origin in origins]
         counts = await self._count_keys(source, origins)
         if session.selection.database is None:
             await self._check_databases(origins, counts, later)

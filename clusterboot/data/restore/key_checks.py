@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from math import ceil
 
 from clusterboot.base.command_lines import config_set_lines
 from clusterboot.base.wording import join_words, megabytes, quoted_key
 from clusterboot.core.keys.big_keys import MAX_SECONDS_PER_BYTE, current_timeout, measure_key
+from clusterboot.core.keys.rdb_types import LAST_COMMON_TYPE, redis_only_kind
+from clusterboot.core.nodes.untested import is_untested
 from clusterboot.core.nodes.versions import missing_modules, rdb_format_of
 from clusterboot.core.nodes.views import View, Views
 from clusterboot.data.restore import dumps, module_data, target_checks
@@ -22,7 +24,7 @@ from clusterboot.errors import Problem, Refused, raise_problems, refusal, warnin
 
 # Keys up to this size are not checked, because they are never too big to restore and never block a server.
 _MAX_UNCHECKED_BYTES = 2**20
-# Redis and Valkey dump these types alike.
+# The tested versions of Redis and Valkey dump these types alike.
 _PORTABLE_TYPES = {"string", "list", "set", "zset"}
 
 
@@ -95,11 +97,13 @@ class KeyChecks:
         kinds = await batch.texts("TYPE")
         await self._check_module_keys(batch.reader, batch.keys, kinds)
         if is_foreign:
-            doubtful = batch.only([kind not in _PORTABLE_TYPES for kind in kinds])
+            type_names = dict(zip(batch.keys, kinds, strict=True))
+            portable = set() if is_untested(batch.origin.view) else _PORTABLE_TYPES
+            doubtful = batch.only([kind not in portable for kind in kinds])
             parts = await batch.scan.split_batch(doubtful)
             for part in parts:
                 values = await part.values()
-                self._count_unreadable(values)
+                self._count_unreadable(values, type_names)
 
     async def check_values(self, reader: KeyReader, values: Values) -> None:
         """Raise Refused if the target cannot accept one of the values.
@@ -112,7 +116,7 @@ class KeyChecks:
             kinds = [dumps.module_type(dump) for dump in values.dumps]
             await self._check_module_keys(reader, values.keys, kinds)
         if self.is_foreign(origin):
-            self._count_unreadable(values)
+            self._count_unreadable(values, type_names={})
             self.refuse_unreadable()
 
     async def _check_module_keys(
@@ -130,10 +134,10 @@ class KeyChecks:
                 self._warned_of_compaction = True
                 self._session.warn([problem])
 
-    def _count_unreadable(self, values: Values) -> None:
+    def _count_unreadable(self, values: Values, type_names: Mapping[bytes, str]) -> None:
         for key, dump in zip(values.keys, values.dumps, strict=True):
-            if dump[0] > dumps.LAST_COMMON_TYPE:  # a dump's first byte is its RDB type
-                kind = dumps.redis_only_kind(dump)
+            if dump[0] > LAST_COMMON_TYPE:  # a dump's first byte is its RDB type
+                kind = redis_only_kind(dump, type_names.get(key, ""))
                 self._unreadable_by_kind[kind] += 1
                 self._example_by_kind[kind] = key
 

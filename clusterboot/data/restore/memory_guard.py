@@ -12,6 +12,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import replace
 
+from clusterboot.base.wording import megabytes, quoted_key
 from clusterboot.core.nodes.memory import free_memory, memory_and_limit, write_margin
 from clusterboot.core.nodes.parsing import parse_info
 from clusterboot.core.nodes.views import Views
@@ -152,7 +153,13 @@ class MemoryGuard:
         value_bytes = dumps.expanded_memory(dump, compresses_lists=self._compresses_lists)
         backlog_bytes = min(command_bytes, _MAX_BACKLOG_BYTES)
         if command_bytes + value_bytes + backlog_bytes > free[name]:
-            raise NodeFailed(full_problem(name))
+            if dumps.has_estimate(dump):
+                raise NodeFailed(full_problem(name))
+            message = (
+                f"{name} may have too little memory for the key {quoted_key(first.keys[0])}, whose type "
+            )
+            message += f"clusterboot does not know; it allows {megabytes(value_bytes)} for it."
+            raise NodeFailed(full_problem(name)._replace(message=message))
         return 1
 
     async def _free_memory(self, names: Iterable[str]) -> dict[str, float]:

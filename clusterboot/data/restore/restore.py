@@ -25,6 +25,7 @@ from clusterboot.core.control.on_disk import Saver, failed_save_refusals
 from clusterboot.core.nodes.views import Views
 from clusterboot.core.safety.unsaved_keys import stopped_early_warning
 from clusterboot.data.counts import count_flushes
+from clusterboot.data.newer_servers import newer_server_warnings
 from clusterboot.data.restore import formats, target_checks
 from clusterboot.data.restore.encodings import read_encodings
 from clusterboot.data.restore.inventory import Inventory, Options
@@ -181,6 +182,7 @@ class Restore:
         encodings = await read_encodings(session.fleet, slot_owners(views))
         sources += await self._file_sources(views, encodings, stack)
         inventory = await self._check_sources(sources, views, encodings)
+        session.warn(newer_server_warnings(inventory.source_views, slot_owners(views), "copied"))
         inventory.freed_bytes.update(freed_bytes)
         views = await look_at_target(session)  # reading the sources may have taken minutes
         if not inventory.has_ample_memory(views):
@@ -316,7 +318,7 @@ class Restore:
         for loads in functions.values():
             distinct_loads.update(loads)
         self._planned = self._planned._replace(
-            shards=inventory.shards,
+            shards=len(inventory.source_views),
             primaries=len(slot_owners(views)),
             keys=inventory.keys - kept,
             size=sum(file.size for file in request.files),

@@ -16,7 +16,7 @@ from clusterboot.core.nodes.memory import data_size, free_memory
 from clusterboot.core.nodes.parsing import parse_fields
 from clusterboot.core.nodes.views import View, Views
 from clusterboot.data.session import Session, run_all
-from clusterboot.data.sources.local_memory import big_key_refusal
+from clusterboot.data.sources.local_memory import big_key_refusal, memory_for_replies
 from clusterboot.errors import NodeFailed, Problem, node_problem, raise_problems
 from clusterboot.wire.ask import Asker
 from clusterboot.wire.raw import RawConnection, RawReply, any_rejected, encode_command, encode_per_key
@@ -160,7 +160,9 @@ class KeyReader:
             return []
         commands = b"".join(encode_per_key(names, keys))
         count = len(names) * len(keys)
-        return await self.connection.ask(names[0], commands, count, on_big_reply=on_big_reply)
+        if "DUMP" not in names:
+            return await self.connection.ask(names[0], commands, count)
+        return await self.connection.ask(names[0], commands, count, memory_for_replies, on_big_reply)
 
     async def values(self, keys: list[bytes], slots: list[int]) -> Values:
         """Return the values of the keys that still exist. Raises NodeFailed if a command is rejected."""
@@ -351,7 +353,7 @@ class Scan:
 
     async def _list_keys(self, source: RawConnection, command: bytes) -> list[bytes]:
         """Send SCAN, and return one flat list: the next cursor, followed by the keys."""
-        replies = await source.ask("SCAN", command, count=1)
+        replies = await source.ask("SCAN", command, count=1, free_memory=memory_for_replies)
         return expect_strings(source, "SCAN", replies)
 
     async def _handle_batch(self, batch: Batch, handle: BatchHandler) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Iterator
 from contextlib import suppress
@@ -62,6 +63,14 @@ def spare_memory() -> int | None:
     if available is None:
         return None
     return min([available, *_free_in_cgroups()])
+
+
+def memory_for_replies() -> int:
+    """Like `spare_memory`, but assume that half of the memory is free if that is unknown."""
+    spare = spare_memory()
+    if spare is None:
+        return os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") // 2
+    return spare
 
 
 def _available() -> int | None:

@@ -16,6 +16,7 @@ from clusterboot.core.nodes.views import View
 from clusterboot.core.observe.survey import with_peers
 from clusterboot.data.session import Session
 from clusterboot.data.sources.batches import Batch, BatchHandler, Origin, Scan, expect_strings
+from clusterboot.data.sources.local_memory import memory_for_replies
 from clusterboot.wire.raw import RawConnection, RawReply, encode_command, encode_per_key
 from clusterboot.wire.replies import Rejected, raise_errors
 
@@ -80,7 +81,7 @@ class NodeScan(Scan):
     async def _list_keys(self, source: RawConnection, command: bytes) -> list[bytes]:
         """Return the next cursor followed by the keys, and drop the slots that are moving or have moved."""
         # Send SCAN and CLUSTER NODES in one packet, so that a slot cannot leave and come back between them.
-        replies = await source.ask("SCAN", command + _CLUSTER_NODES, count=2)
+        replies = await source.ask("SCAN", command + _CLUSTER_NODES, count=2, free_memory=memory_for_replies)
         *cursor_and_keys, nodes = expect_strings(source, "SCAN", replies)
         line = _own_line(nodes)
         fields = line.split(b" ", maxsplit=_FIELDS_BEFORE_EPOCH)

@@ -18,6 +18,7 @@ from typing import NamedTuple
 from clusterboot.base.deadline import Deadline, note_progress
 from clusterboot.base.wording import os_error_text
 from clusterboot.core.nodes.parsing import parse_fields, parse_info
+from clusterboot.core.nodes.untested import is_untested_format
 from clusterboot.core.nodes.views import View, to_int
 from clusterboot.data.session import run_all
 from clusterboot.data.sources.local_memory import spare_memory
@@ -188,12 +189,13 @@ class RdbServer:
 
     async def _prepare_directory(self) -> None:
         settings = "".join(f"{name} {value}\n" for name, value in self._settings.items())
+        # Resolve the path, because a path such as /dev/stdin names a different file in the server.
+        path = self._file.path.resolve()
         with _explain_tmpdir_errors():
             self._directory.mkdir(mode=0o700)
             (self._directory / CONFIG).write_text(_CONFIGURATION + settings)
             if not self._file.gzipped:
-                # Resolve the path, because a path such as /dev/stdin names a different file in the server.
-                (self._directory / _RDB).symlink_to(self._file.path.resolve())
+                (self._directory / _RDB).symlink_to(path)
                 return
             with (self._directory / _RDB).open("wb") as unpacked:
                 for chunk in read_verified(self._file):
@@ -239,13 +241,16 @@ class RdbServer:
         log = self._read_log()
         path = self._file.path
         if VERSION_CHECK in self._settings and _LOG_FOREIGN_TYPE.search(log):
-            message = f"{path} has data that Valkey cannot read, such as hashes with field TTLs."
+            message = f"{path} has data that Valkey cannot read, such as compact hashes or field TTLs."
             hint = "to see which keys, set --server to the Redis version that wrote the file"
             return Refused(refusal("versions-cannot-load", message, hint=hint))
         if missing_module := _LOG_NO_MODULE.search(log):
             reason = last_lines(missing_module.group())
             hint = "set --server to a script that starts the server with that module"
             return self._load_error(reason, hint)
+        if is_untested_format(self._file.format) and _LOG_FOREIGN_TYPE.search(log):
+            hint = "set --server to the version that wrote the file"
+            return self._load_error("the file has a data type that this version does not know", hint)
         damage_lines = [line for line in log.splitlines() if _LOG_DAMAGE.search(line)]
         exited_while_loading = self.loaded is None
         if damage_lines and exited_while_loading:

@@ -175,11 +175,11 @@ def _save_refusal(
     slot = slot_of(key)
     shown_key = key if len(key) <= _MAX_KEY_CHARS else key[:_MAX_KEY_CHARS] + "…"
     location = f" in database {database}" if database else ""
-    select = f"'SELECT {database}', " if database else ""
+    select = f"'SELECT {database:d}', " if database else ""
     message = f'{view.name} has a value for the key "{shown_key}"{location} that clients cannot see and that '
     message += f"cannot be saved to a file: {reason.removesuffix('.')}. Slot {slot} was left as it is."
     hint = f"{hint_prefix}if you do not need this value, open one {view.kind}-cli session to {view.name} "
-    hint += f"and run {select}'CLUSTER SETSLOT {slot} IMPORTING {owner.id}', 'ASKING' and "
+    hint += f"and run {select}'CLUSTER SETSLOT {slot:d} IMPORTING {owner.id}', 'ASKING' and "
     hint += f"'DEL {_quote_key(key)}'; then rerun the same command"
     return refusal("key-differs", message, node=view.name, peer=owner.name, hint=hint)
 

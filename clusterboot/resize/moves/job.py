@@ -11,7 +11,7 @@ from typing import ClassVar
 
 from clusterboot.base.causes import Cause
 from clusterboot.base.slots import NO_SLOTS, Slots, leading_slots
-from clusterboot.core.nodes.parsing import parse_nodes
+from clusterboot.core.nodes.parsing import read_peers
 from clusterboot.core.nodes.views import View, to_int
 from clusterboot.core.observe.running_jobs import Job
 from clusterboot.errors import Kind, NodeFailed, Problem, node_problem
@@ -169,7 +169,7 @@ class Window(ABC):
     async def infer_outcome(self) -> Job:
         """Infer the outcome of a job that is no longer listed, by checking which node owns its slots now."""
         reply = await self.ask(self.target, CLUSTER_NODES)
-        moved = lists_as_owner(parse_nodes(as_text(reply)), self.target, self.slots)
+        moved = lists_as_owner(read_peers(self.target.name, as_text(reply)), self.target, self.slots)
         # The fields that only a node's listing could provide stay empty.
         return Job(
             id="",

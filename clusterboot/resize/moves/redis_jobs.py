@@ -28,6 +28,7 @@ from clusterboot.core.observe.running_jobs import (
     Job,
     parse_tasks,
     slots_moving_refusal,
+    slots_of_job,
 )
 from clusterboot.errors import NodeFailed, Refused
 from clusterboot.resize.moves.job import MAX_SILENT_SECONDS, JobPace, Window
@@ -198,8 +199,7 @@ class TaskWindow(Window):
         return task
 
     def _is_ours(self, task: Job) -> bool:
-        slots = Slots.parse(task.slots.replace(" ", ","))
-        return slots == self.slots and task.target == self.target.id and not task.ended
+        return task.target == self.target.id and not task.ended and slots_of_job(task) == self.slots
 
     async def _wait_for_source(self, task: Job) -> Job:
         """Wait until the source knows that the slots have moved; return the task with `paused` filled in.

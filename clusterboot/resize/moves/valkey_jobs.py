@@ -20,6 +20,7 @@ from clusterboot.core.observe.running_jobs import (
     Job,
     parse_jobs,
     slots_moving_refusal,
+    slots_of_job,
 )
 from clusterboot.errors import NodeFailed, Refused
 from clusterboot.resize.moves.job import MAX_SILENT_SECONDS, JobPace, Window
@@ -60,11 +61,6 @@ async def cancel(fleet: Asker, jobs: Iterable[Job]) -> None:
 
 class JobWindow(Window):
     """A window of slots and the job that moves it."""
-
-    @property
-    def _ranges(self) -> str:
-        """The slots as the server lists them."""
-        return " ".join(f"{low}-{high}" for low, high in self.slots.ranges)
 
     async def start(self) -> None:
         """Start the job, unless it is already running."""
@@ -169,7 +165,7 @@ class JobWindow(Window):
         reply = await self.ask(self.source, LIST_JOBS)
         jobs = parse_jobs(self.source.name, reply)
         for job in jobs:
-            if job.exports and job.slots == self._ranges and job.target == self.target.id:
+            if job.exports and job.target == self.target.id and slots_of_job(job) == self.slots:
                 return job, jobs
         return None, jobs
 
@@ -199,7 +195,7 @@ class JobWindow(Window):
     def _is_only_job(self, jobs: list[Job]) -> bool:
         """Whether this job is the only one running on the source."""
         running = [job for job in jobs if job.exports and not job.ended]
-        return len(running) == 1 and running[0].slots == self._ranges
+        return len(running) == 1 and slots_of_job(running[0]) == self.slots
 
 
 def _poll_interval(elapsed: float, *, paused: bool) -> float:

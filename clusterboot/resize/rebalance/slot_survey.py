@@ -93,7 +93,7 @@ async def slot_stats(fleet: Asker, view: View) -> dict[int, dict[str, int]]:
     for reply in replies:
         for entry in as_list(reply):
             match entry:
-                case [int() as slot, list() as fields]:
+                case [int() as slot, list() as fields, *_]:
                     pairs = zip(fields[::2], fields[1::2], strict=False)  # names and values alternate
                     stats[slot] = {as_text(name): value for name, value in pairs if isinstance(value, int)}
     return stats

@@ -15,6 +15,7 @@ import asyncio
 from collections import defaultdict
 from collections.abc import Container, Iterable, Sequence
 from functools import partial
+from shlex import quote
 
 from clusterboot.base.addresses import Endpoint
 from clusterboot.base.causes import Cause
@@ -522,7 +523,7 @@ def _others_missing_error(others: Sequence[str]) -> Refused:
     message = f"{join_few(others)} {inflect('does', others)} not answer either, but --take-over does not "
     message += f"name {it_or_them(others)}. If a majority is still running elsewhere, a takeover would "
     message += "create a second cluster."
-    flags = " ".join(f"--take-over {name}" for name in others)
+    flags = " ".join(f"--take-over {quote(name)}" for name in others)
     hint = f"name them too: {flags}"
     step_text = "make sure that they are stopped, not just cut off"
     return Refused(refusal("others-missing", message, others[0], hint=hint, server_steps=step_text))

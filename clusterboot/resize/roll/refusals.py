@@ -114,7 +114,7 @@ def _writes_refusal(blocked: Sequence[str], views: Views) -> Problem:
     everywhere = len(blocked) == len(views)
     zeros = {name: [f"CONFIG SET {setting} 0"] for name in blocked}
     lowering_lines = call_lines(zeros, all_nodes=everywhere)
-    originals = {name: [f"CONFIG SET {setting} {to_int(views[name].config[setting])}"] for name in blocked}
+    originals = {name: [f"CONFIG SET {setting} {to_int(views[name].config[setting]):d}"] for name in blocked}
     restoring_lines = call_lines(originals, all_nodes=everywhere)
     lines = (*lowering_lines, "rerun 'roll'. Afterward, restore the config files and run:", *restoring_lines)
     # All lines are shown to the user, but only the lowering lines are commands to run before the rerun.

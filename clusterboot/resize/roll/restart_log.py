@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable
 
-from clusterboot.core.application.users import parse_users
+from clusterboot.core.application.acl_list import parse_users
 from clusterboot.core.nodes.borrowed import original_settings
 from clusterboot.core.nodes.views import View
 from clusterboot.core.observe.setups import ACL_LIST

@@ -132,6 +132,7 @@ class _Planner:
         self._newest = max(self._versions.values())
         # The topology has the bars from the start of the run, because a restart drops one set at runtime.
         self._barred = topology.barred.union(name for name, view in views.items() if is_barred(view))
+        self._priorities = {name: view.replica_priority for name, view in views.items()}
         self._owners = {name for name, view in views.items() if view.me.slots}
         self._replicas: dict[str, list[str]] = {}  # by primary
         for name, view in views.items():
@@ -198,6 +199,7 @@ class _Planner:
                 continue
             equals = [name for name in replicas if self._versions[name] == self._versions[primary]]
             eligible = [name for name in equals if name not in self._barred]
+            eligible.sort(key=lambda name: self._priorities[name])
             candidates[primary] = [primary, *eligible]
         for primary, successor in self._choose(candidates, goal.enough).items():
             if successor != primary:
@@ -220,7 +222,7 @@ class _Planner:
         """
         is_valkey, version = self._versions[replica]
         major_and_minor = version[:2]
-        return is_valkey, major_and_minor, replica in self._barred, version
+        return is_valkey, major_and_minor, replica in self._barred, self._priorities[replica], version
 
     def _choose(
         self, candidates: Mapping[str, Sequence[str]], enough: Spread | None = None

@@ -9,8 +9,15 @@ from typing import NamedTuple
 from clusterboot.base.command_lines import call_line
 from clusterboot.base.passwords import may_be_secret
 from clusterboot.base.wording import join_few
+from clusterboot.core.application.acl_list import Users
 from clusterboot.core.application.settings import persistence_of, show_value
-from clusterboot.core.application.users import Lockout, Users, locked_out, name_users
+from clusterboot.core.application.users import (
+    Lockout,
+    locked_out,
+    name_users,
+    unverified_user_warning,
+    unverified_users,
+)
 from clusterboot.core.nodes.views import View
 from clusterboot.errors import Problem, node_problem, warning
 
@@ -70,7 +77,7 @@ def _user_changes(before: Setup, after: Setup) -> Iterator[str]:
         if old.passwords != new.passwords:
             yield f"user {name}: passwords changed"
         # Compare rules only within one version, because each version prints them in its own way.
-        if old.rules != new.rules and _same_version(before, after):
+        if (old.rules, old.unknown) != (new.rules, new.unknown) and _same_version(before, after):
             yield f"user {name}: rules may differ"
 
 
@@ -109,8 +116,8 @@ def lost_user_problem(node: str, user: str, fault: Lockout) -> Problem:
     """Return the problem that stops the roll because a restart has locked out a user that clients need."""
     # `fault` is the verb of the sentence.
     message = f"since its restart, {node} {fault} the user {user}, which clients are using."
-    hint = f"copy the user's line from '{_ACL_LIST}' into the config file or aclfile of every node, and "
-    hint += f"restart {node} again"
+    hint = f"copy the user's line, and any of its roles, from '{_ACL_LIST}' into the config file or aclfile "
+    hint += f"of every node, and restart {node} again"
     return node_problem("user-lost", message, node, hint=hint)
 
 
@@ -158,6 +165,8 @@ def loss_warnings(before: Setup, after: Setup, users: Sequence[str]) -> dict[str
         loss = "its AOF (appendonly)" if old_persistence == "appendonly" else "its save points (save)"
         restore_command_by_loss[loss] = "CONFIG SET"
     warnings = {}
+    if unverified := unverified_users(before.users, after.users):
+        warnings[f"perhaps {name_users(unverified)}"] = unverified_user_warning(node, unverified)
     for loss, command in restore_command_by_loss.items():
         message = f"{node} lost {loss} when it restarted, and the next nodes probably will too."
         hint = f"if this is unintended, press Ctrl-C. Restore it with {command} on the restarted nodes, "

@@ -23,7 +23,7 @@ from clusterboot.resize.moves.claims import send_meet
 from clusterboot.testing.faults import shards
 from clusterboot.topology import Topology
 from clusterboot.wire.ask import Asker, ask_all, now, poll_while
-from clusterboot.wire.replies import Reply, as_list, as_strings
+from clusterboot.wire.replies import Reply, as_list
 
 POLL_SECONDS = 0.01
 # Min seconds between two MEETs for one pair of nodes. A node sends a MEET on its next tick, within 0.1 s.
@@ -208,10 +208,10 @@ def _listed_ids(slot_ranges: Iterable[Reply]) -> set[str]:
     """Return the IDs of all nodes in a reply to CLUSTER SLOTS."""
     ids = set()
     for slot_range in slot_ranges:
-        _first_slot, _last_slot, *nodes = as_list(slot_range)
-        for node in nodes:
-            _host, _port, node_id, *_metadata = as_strings(node)
-            ids.add(node_id)
+        for element in as_list(slot_range):
+            match element:
+                case [_host, _port, str(node_id), *_]:
+                    ids.add(node_id)
     return ids
 
 

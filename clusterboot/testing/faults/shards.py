@@ -10,7 +10,7 @@ from collections.abc import Container, Iterator, Mapping
 from typing import NamedTuple
 
 from clusterboot.base.slots import ALL_SLOTS
-from clusterboot.core.nodes.borrowed import NO_FAILOVER
+from clusterboot.core.nodes.leftover_settings import stands_for_election
 from clusterboot.core.nodes.views import Peer, View, Views, group_pairs, to_int
 
 
@@ -168,7 +168,7 @@ def will_be_replaced(views: Views, primary_id: str) -> bool:
     if not has_majority:
         return False
     replicas = replicas_of(views, primary_id)
-    return any(has_followed(view) and view.config.get(NO_FAILOVER) != "yes" for view in replicas)
+    return any(has_followed(view) and stands_for_election(view) for view in replicas)
 
 
 def successor(views: Views, primary_id: str, saved_offset: int | None, *, has_files: bool) -> View | None:

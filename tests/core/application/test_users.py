@@ -6,7 +6,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from clusterboot.core.application.users import active_users, parse_users, user_warnings
+from clusterboot.core.application.acl_list import parse_users
+from clusterboot.core.application.users import active_users, user_warnings
 from clusterboot.core.plan.steps import Failover, MoveSlots
 from clusterboot.errors import NodeFailed, Refused
 from clusterboot.resize.handover import check_users, index_warnings

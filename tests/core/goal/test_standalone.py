@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import shlex
+
 import pytest
 
 from clusterboot.core.goal.standalone import Standalone, conversion_report
@@ -39,7 +41,7 @@ TOPOLOGY = load("version: 1\nnodes: [10.0.0.1:6379]\n", "t.yaml")
             ["replicas-stay"],
             f"replica empty, with {OPEN} but",
         ),
-        (Standalone(f"{INFO}db2:keys=1234,expires=0\n"), ["other-databases"], "-n 2 --scan | sed"),
+        (Standalone(f"{INFO}db2:keys=1234,expires=0\n"), ["other-databases"], "-n 2 --no-raw --scan | sed"),
         (
             Standalone(f"{INFO}valkey_version:9.1.2\ndb2:keys=1,expires=0\n"),
             [],
@@ -114,3 +116,12 @@ def test_calls_that_copied_keys_are_not_blamed_on_clients(other: str, blamed: bo
 def test_every_other_database_is_named() -> None:
     server = Standalone(f"{INFO}db2:keys=1,expires=0\ndb5:keys=1,expires=0\n")
     assert "(in db2 and db5)" in conversion_report(TOPOLOGY, server).reasons[1].message
+
+
+@pytest.mark.parametrize("config", [{}, {"min-replicas-to-write": "1000000"}])
+def test_the_host_of_a_primary_stays_one_word_in_a_command(config):
+    host = "x; touch $(id)"
+    info = f"{INFO}role:slave\nmaster_host:{host}\nmaster_port:1\n"
+    [problem] = conversion_report(TOPOLOGY, Standalone(info, config=config)).reasons
+    line = problem.advice.partition("clusterboot ")[2].removesuffix("' for the steps")
+    assert shlex.split(line)[1] == f"{host}:1"

@@ -28,7 +28,13 @@ TABLE = command_table(
             [name.lower().encode(), 0, flags.encode().split(), *keys]
             for name, (flags, *keys) in _ROWS.items()
         ),
-        [b"xgroup", 0, [], 0, 0, 0, [], [], [], [[b"xgroup|create", 0, [], 2, 2, 1]]],
+        [b"xgroup", 0, [], 0, 0, 0, [], [], [], [[b"xgroup|create", 0, [b"write"], 2, 2, 1]]],
+        # Invented commands, as a newer server might have them.
+        [b"newstore", 0, [b"write"], 1, 2, 1],
+        [b"later|pair", 0, [b"write"], 2, 3, 1],
+        [b"later|single", 0, [b"write"], 2, 2, 1],
+        [b"odd|clear", 0, [b"write"], 0, 0, 0],
+        [b"odd|set", 0, [b"write"], 2, 2, 1],
     ]
 )
 BIG, HUGE = 2**15, 2**21
@@ -69,6 +75,8 @@ class Stream:
     ("command", "keys"),
     [
         ("set a 1", "a"),
+        ("NEWSTORE a b", "a b"),
+        ("LATER PAIR a b", "PAIR a b"),
         ("MSET a 1 b 2", "a b"),
         ("RENAME a b", "a b"),
         ("DEL a b c", "a b c"),
@@ -230,3 +238,8 @@ def test_the_reason_for_giving_up_names_the_slowest_key_or_the_lag():
     assert distance_refusal(0.005, 0.005, 0.5) is None
     assert distance_refusal(0.08, 0.001, 0.5).hint.endswith("--max-pause 2")
     assert slow_round_problem(0.01, {b"a": 9}, 0.5).hint == "stop its writer"
+
+
+def test_a_write_that_names_no_keys_stops_the_migration_even_as_a_subcommand():
+    with pytest.raises(Obstacle):
+        Stream().add("ODD CLEAR")

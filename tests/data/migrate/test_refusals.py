@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from clusterboot.base.slots import Slots
-from clusterboot.core.application.users import parse_users
+from clusterboot.core.application.acl_list import parse_users
 from clusterboot.core.nodes.views import View, Views
 from clusterboot.core.safety.fence import is_fenced
 from clusterboot.data.migrate import refusals as migration

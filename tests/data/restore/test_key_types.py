@@ -121,3 +121,9 @@ async def test_search_indexes_that_the_target_lacks_are_named(world, indexes, me
         world[name].info["module"] = "name=search,ver=1,"
     world["a"].replies["FT._LIST"], world["old"].replies["FT._LIST"] = lambda: ["shared"], lambda: indexes
     assert [problem.message for problem in (await world.restore("old")).warnings] == messages
+
+
+async def test_a_new_form_of_a_known_type_is_named_before_the_first_write(valkey):
+    valkey["older"].info["redis_version"] = "8.12.0"  # not a real server's dump: 34 is a set with member TTLs
+    valkey["older"].store({"tags": value(bytes([34]), "set")})
+    assert "set values of the new RDB type 34" in str(await error_of(valkey.restore("older", dry_run=True)))

@@ -184,7 +184,7 @@ async def test_that_warning_comes_before_the_first_write(world: KeyWorld, guardi
 async def back_up_thousands(world: KeyWorld) -> dict[str, Value]:
     """Back up two shards with about 20,000 bytes each, and return their keys."""
     for name in "xy":
-        world[name].store(dict.fromkeys(world[name].data, Value("x" * 1000)))
+        world[name].store(dict.fromkeys(world[name].data, Value("\0" * 1000)))
     await world.back_up(BACKUP, "x y")
     return world["x"].data | world["y"].data
 

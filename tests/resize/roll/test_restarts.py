@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from clusterboot.core.application.users import parse_users
+from clusterboot.core.application.acl_list import parse_users
 from clusterboot.core.goal.adopt import adopt_cluster
 from clusterboot.core.nodes import borrowed
 from clusterboot.core.plan.steps import Failover

@@ -1,0 +1,1 @@
+"""What clusterboot does not know, it does not guess."""
