@@ -19,7 +19,7 @@ _FILE_SUFFIXES = (".yaml", ".yml", ".json", ".rdb", ".gz")
 
 
 def refuse_password_after_flag(context: Any, words: Sequence[str]) -> None:
-    """Raise UsageError if such a flag is followed by a word that the command has no use for."""
+    """Raise UsageError if such a flag is followed by a word that is not a valid argument."""
     for flag, word in pairwise(words):
         if flag not in _HINT_BY_FLAG or word.startswith("-"):
             continue

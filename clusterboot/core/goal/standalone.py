@@ -175,7 +175,7 @@ def _start_problems(node: Node, view: View) -> Iterator[Problem]:
             # With --no-raw, redis-cli quotes each name exactly as it expects names in its own input.
             listing = f"{in_database} --no-raw --scan"
             moves.append(f"{listing} | sed 's/.*/MOVE & 0/' | {in_database} | sort | uniq -c")
-        hint = "first move them. If MOVE replies 0, the name is taken; rename that key and repeat:"
+        hint = "first move them (0 means a taken name: rename that key, and repeat):"
         noun = "key" if other_key_count == 1 else "keys"
         database_names = join_words([f"db{number}" for number in databases])
         other_keys = f"{other_key_count:,} {noun} outside database 0 (in {database_names})"
