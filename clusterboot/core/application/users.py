@@ -121,7 +121,7 @@ def _lockout(user: User, on_target: User | None) -> Lockout | None:
 
 
 def unverified_users(source: Users, target: Users) -> list[str]:
-    """Return the users who differ on `target`, and for whom unknown rules decide whether they can work."""
+    """Return the users who differ on `target`, if their access there depends on unknown rules."""
     names = []
     for name, user in source.items():
         on_target = target.get(name)

@@ -114,7 +114,8 @@ def rdb_readable(sent: RdbFormat, reader: RdbFormat) -> bool:
 def may_load_file(written: RdbFormat, reader: View) -> bool:
     """Return whether a server may be able to load a file in this format.
 
-    The number of an untested server's format is only assumed, so such a server may try any file of its kind.
+    An untested server's format number is a guess. So let such a Redis try any file from Redis, and such a
+    Valkey any file from Valkey.
     """
     is_same_kind = (written in _VALKEY_ONLY) == (reader.kind == "valkey")
     return (is_untested(reader) and is_same_kind) or rdb_readable(written, rdb_format_of(reader))

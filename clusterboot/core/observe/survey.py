@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from contextlib import AbstractAsyncContextManager
 from dataclasses import replace
+from shlex import quote
 
 from clusterboot.base.addresses import BUS_PROTECTED_MODE, Endpoint
 from clusterboot.base.causes import Cause
@@ -151,7 +152,8 @@ def sentinel_problem(name: str, info: Reply) -> Problem | None:
         monitored = parsing.parse_assignments(line.split(","))
         if "name" in monitored and "address" in monitored:
             host, _, port = monitored["address"].rpartition(":")
-            primaries.append(f"{Endpoint(host, to_int(port))} ({monitored['name']})")
+            address = str(Endpoint(host, to_int(port)))
+            primaries.append(f"{quote(address)} ({monitored['name']})")
     if primaries:
         which = "its primary" if len(primaries) == 1 else "one of its primaries"
         hint = f"use {which} instead: {join_words(primaries)}"

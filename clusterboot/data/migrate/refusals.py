@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from functools import partial
+from shlex import quote
 from typing import NamedTuple
 
 from clusterboot.base.wording import count_of, join_few, with_verb
@@ -162,7 +163,8 @@ def replica_refusal(view: View) -> Problem | None:
     if view.info.get("role") != "slave" or view.info.get("cluster_enabled") == "1":
         return None
     message = f"{view.name} is a replica, and only a primary can be followed and fenced."
-    return refusal("cannot-follow", message, view.name, hint=f"name its primary, {view.sync_source}")
+    hint = f"name its primary, {quote(str(view.sync_source))}"
+    return refusal("cannot-follow", message, view.name, hint=hint)
 
 
 def unreached_problem(failure: Problem, *, is_source: bool) -> Problem:

@@ -82,7 +82,7 @@ def _compressed_by_valkey(path: Path, program: str, header_bytes: int, *, gzippe
     frame = f"{read} {quote(str(path))} | tail -c +{header_bytes + 1:d}"
     line = f"mkdir -p -m 700 unpacked && {frame} | {quote(program)} -dc > {quote(unpacked)}"
     problem = _unreadable(path, f"compressed by Valkey ('rdbcompression {program}')")
-    return problem.with_hint(f"unpack it, and name {unpacked} as the source:", extra_lines=(line,))
+    return problem.with_hint(f"unpack it, and name {quote(unpacked)} as the source:", extra_lines=(line,))
 
 
 def unknown_format_refusal(path: Path, reason: str) -> Problem:

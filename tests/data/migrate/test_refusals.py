@@ -11,6 +11,7 @@ from clusterboot.core.application.acl_list import parse_users
 from clusterboot.core.nodes.views import View, Views
 from clusterboot.core.safety.fence import is_fenced
 from clusterboot.data.migrate import refusals as migration
+from clusterboot.data.migrate.refusals import replica_refusal
 from clusterboot.data.migrate.successor import successor_problems
 from clusterboot.data.restore.standalone_advice import unsuitable_server_refusal
 from clusterboot.data.standalone import as_cluster_node
@@ -125,3 +126,8 @@ def test_a_standalone_target_must_be_a_primary_that_uses_only_database_0():
     assert unsuitable_server_refusal(node(role="slave")).code == "target-not-writable"
     assert migration.shared_target_refusal(node({0: 5})) is None
     assert migration.shared_target_refusal(node({0: 5, 2: 1})).code == "target-has-keys"
+
+
+def test_the_primary_that_a_replica_names_is_safe_to_paste():
+    replica = View("a", "", (), info={"role": "slave", "master_host": "x;$(id)", "master_port": "1"})
+    assert replica_refusal(replica).hint == "name its primary, 'x;$(id):1'"

@@ -156,4 +156,4 @@ async def test_a_sentinel_names_its_primary(world: KeyWorld, mode: str, source: 
         world[name].info |= {mode: "sentinel", "master0": "name=shop,status=ok,address=::1:6379,slaves=0"}
         world[name].errors["CLUSTER"] = "ERR unknown command"
     problem = (await error_of(world.restore(source))).problems[0]
-    assert (problem.code, problem.advice) == ("is-sentinel", "use its primary instead: [::1]:6379 (shop)")
+    assert (problem.code, problem.advice) == ("is-sentinel", "use its primary instead: '[::1]:6379' (shop)")
