@@ -19,6 +19,7 @@ RUN useradd -m -u 10001 clusterboot
 RUN python3 -m compileall -q /usr/local/lib
 COPY pyproject.toml README.md LICENSE /src/
 COPY clusterboot /src/clusterboot
+COPY docs /src/docs
 RUN pip install --no-cache-dir /src
 COPY docker/cluster.sh docker/health.sh /usr/local/bin/
 WORKDIR /home/clusterboot
@@ -33,6 +34,7 @@ FROM python:3.13-alpine AS build
 WORKDIR /src
 COPY pyproject.toml README.md LICENSE ./
 COPY clusterboot clusterboot
+COPY docs docs
 RUN pip install --no-cache-dir --prefix /install .
 
 # The last stage is the default.

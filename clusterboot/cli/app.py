@@ -204,7 +204,9 @@ app = typer.Typer(
     name="clusterboot",
     help="Create, resize, upgrade, back up and migrate Redis and Valkey clusters from one YAML file.",
     # The examples come last because a 24-row terminal shows only the end of the help.
-    epilog="Global options can be given before or after the command.\n\n\b\nExamples:\n"
+    epilog="Global options can be given before or after the command.\n\n"
+    "\b\nThe manual: clusterboot explain\nIf the cluster is down: clusterboot explain worst-hour\n\n"
+    "\b\nExamples:\n"
     "  clusterboot init local.yaml\n  clusterboot up local.yaml --spawn\n  clusterboot down local.yaml",
     context_settings={"help_option_names": ["-h", "--help"]},
     add_completion=False,

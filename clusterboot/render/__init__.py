@@ -14,6 +14,7 @@ if TYPE_CHECKING:
 
     from clusterboot.render import (
         check,
+        explain_text,
         github,
         json,
         live,
@@ -28,6 +29,7 @@ if TYPE_CHECKING:
 
 __all__ = [
     "check",
+    "explain_text",
     "github",
     "json",
     "live",

@@ -6,31 +6,10 @@ import re
 from pathlib import Path
 from typing import NamedTuple
 
+from clusterboot.render.markdown import CODES_PAGE, plain_text
+
 _PAGE = Path(__file__).parents[1] / "explain.md"
-_PARAGRAPH_END = r"\n|\Z"
-_LIST_ITEM = r"- |\d+\. "
-_TABLE_QUOTE_OR_HEADING = r"[|>#]"
-# A single line break and the indent after it. This does not match where a paragraph ends, or before a list
-# item, a table, a quote or a heading.
-_BREAK_WITHIN_PARAGRAPH = rf"(?<!\n)\n(?!{_PARAGRAPH_END}|{_LIST_ITEM}|{_TABLE_QUOTE_OR_HEADING}) *"
-_LINK_TO_ENTRY = r"\[`(.*?)`\]\(#.*?\)"  # [`code`](#anchor)
-_LINK_TO_PAGE = r"\[\S+\.md\]\(\.\./(.*?)\)"  # [json.md](../docs/json.md)
-_LINK_TO_SECTION = r"\[([^]]*)\]\(\.\./(.*?)\)"  # [title](../docs/json.md#anchor)
 _DO_LABEL = r"\n+\*\*Do:\*\*"  # **Do:** at the start of a line
-_BOLD = r"\*\*(.*?)\*\*"  # **text**
-_INLINE_CODE = r"`(.*?)`"
-_ESCAPED_PIPE = r"\\\|"  # \| in a table cell
-# Patterns and their replacements, which are applied in this order.
-_MARKDOWN_TO_TEXT = (
-    (_DO_LABEL, "\n\nDo:"),
-    (_BREAK_WITHIN_PARAGRAPH, " "),
-    (_LINK_TO_ENTRY, r"\1 ('clusterboot explain \1')"),
-    (_LINK_TO_PAGE, r"\1"),
-    (_LINK_TO_SECTION, r"\1 (\2)"),
-    (_BOLD, r"\1"),
-    (_INLINE_CODE, r"'\1'"),
-    (_ESCAPED_PIPE, "|"),
-)
 # The patterns below match entries after the page has been converted to text. A short entry is a table row:
 #   | 'code' | message<br>message | text |
 _ROW_ENTRY = r"^\| '(?P<row_code>[a-z-]+…?)' \| (?P<row_messages>.+?) \| (?P<row_text>.+) \|$"
@@ -44,6 +23,7 @@ _HEADING_ENTRY = (
     r"(?P<text>(?:(?![#|]).*\n)*)"  # the lines up to the next heading or table
 )
 _ENTRY = f"(?m){_ROW_ENTRY}|{_HEADING_ENTRY}"  # either form; with (?m), ^ and $ match on every line
+_LINK_BELOW = r"below \('clusterboot explain (?P<anchor>.*?)'\)"
 
 
 class Entry(NamedTuple):
@@ -66,8 +46,8 @@ class Entry(NamedTuple):
 def read_entries() -> list[Entry]:
     """Return all entries in page order."""
     page = _PAGE.read_text(encoding="utf-8")
-    for pattern, replacement in _MARKDOWN_TO_TEXT:
-        page = re.sub(pattern, replacement, page)
+    page = re.sub(_DO_LABEL, "\n\nDo:", page)
+    page = plain_text(page, CODES_PAGE)
     # After the introduction, each chapter's title is followed by its content.
     _introduction, *parts = re.split(r"(?m)^## (.*)$", page)
     chapters = parts[::2]
@@ -87,10 +67,10 @@ def _entry(match: re.Match[str], chapter: str, page: str) -> Entry:
         code = match["code"]
         messages = re.findall(r"> (.*?)(?:<br>)?\n", match["quote"])
         text = match["text"].strip()
-    for anchor in re.findall(r"\[below\]\(#(.*?)\)", text):
+    for link in re.finditer(_LINK_BELOW, text):
         # Append the linked section to the text, because that section belongs to this entry.
-        text = text.replace(f"[below](#{anchor})", "below")
-        text += f"\n\n{_section(page, anchor)}"
+        text = text.replace(link[0], "below")
+        text += f"\n\n{_section(page, link['anchor'])}"
     return Entry(code=code, chapter=chapter, messages=tuple(messages), text=text)
 
 

@@ -19,6 +19,7 @@ from clusterboot.data.results import BackupResult, CompareResult, MigrateResult,
 from clusterboot.errors import Exit, Problem, worst_exit
 from clusterboot.render import words
 from clusterboot.render.explanations import Entry
+from clusterboot.render.manual import Topic
 from clusterboot.topology import Topology
 
 SCHEMA_VERSION = 1
@@ -90,7 +91,7 @@ _EMPTY_RESULT: Mapping[str, Document] = {
     "down": {"stopped": [], "gone": [], "reset": [], "left": [], "kept": False},
     "fault": {"verb": None, "node": None, "address": None, "seconds": 0.0},
     "ls": {"clusters": []},
-    "explain": {"entries": []},
+    "explain": {"entries": [], "pages": []},
 }
 
 
@@ -343,9 +344,11 @@ def ls(result: results.LsResult) -> Document:
     return _document("ls", warnings=result.warnings, clusters=clusters)
 
 
-def explain(entries: Sequence[Entry]) -> Document:
+def explain(entries: Sequence[Entry], pages: Sequence[Topic]) -> Document:
     """Return the document of `explain`."""
-    return _document("explain", entries=[entry._asdict() for entry in entries])
+    return _document(
+        "explain", entries=[entry._asdict() for entry in entries], pages=[page._asdict() for page in pages]
+    )
 
 
 def problem(reported: Problem) -> Document:

@@ -10,6 +10,7 @@ import math
 import os
 import re
 import sys
+import textwrap
 from collections.abc import Iterator, Sequence
 from typing import IO, NamedTuple, cast
 
@@ -107,6 +108,16 @@ def confirm(console: Console, question: str) -> bool:
         if isinstance(error, Interrupted):
             raise
         return False
+
+
+def wrap_outside_quotes(text: str, width: int, hang: int) -> list[str]:
+    """Return the lines of a paragraph. Quoted text is never broken, so that it can be pasted."""
+    quoted = f"{_COMMAND_IN_QUOTES}|{_QUOTED_TEXT.pattern}"
+    protected = re.sub(quoted, lambda match: match[0].replace(" ", _NO_BREAK_SPACE), text)
+    lines = textwrap.wrap(
+        protected, width, subsequent_indent=" " * hang, break_on_hyphens=False, break_long_words=False
+    )
+    return [line.replace(_NO_BREAK_SPACE, " ") for line in lines] or [""]
 
 
 class Column(NamedTuple):

@@ -7,15 +7,12 @@ Names are never truncated, because the reader of an error has to find the node.
 from __future__ import annotations
 
 import re
-import textwrap
 from collections import Counter
 from collections.abc import Iterator, Sequence
-from itertools import groupby
 
 from rich.console import Console
 
 from clusterboot.errors import Exit, Problem
-from clusterboot.render.explanations import Entry
 from clusterboot.render.grouping import Group, group_problems
 from clusterboot.render.page import BAD, DIM, HEADING, WARN, Page, Part
 from clusterboot.render.words import (
@@ -32,8 +29,6 @@ MAX_PER_CODE = 10  # problems shown per code; a network failure produces hundred
 _MAX_LINES = 30  # the most lines that are shown of one message
 _NAME_LINES = 4  # terminal lines for listing the other nodes that have the same problem
 _TYPICAL_NAME_WIDTH = 20
-# `explain` wraps at the width of a man page, because a pager would break longer lines in mid-word.
-_EXPLAIN_WIDTH = 80
 _EXPLAINED_EXITS = (Exit.REFUSED, Exit.NOT_READY, Exit.NODE)
 # For these codes, `explain` adds nothing to the message.
 _SELF_EXPLANATORY = ("out-of-time", "call-refused", "other-databases", "not-confirmed")
@@ -136,47 +131,6 @@ def _add_explain_hint(page: Page, problems: Sequence[Problem]) -> None:
         if problem.exit in _EXPLAINED_EXITS and problem.code not in _SELF_EXPLANATORY:
             page.line((f"  more: clusterboot explain {problem.code}", DIM))
             return
-
-
-def add_explanation(page: Page, entry: Entry) -> None:
-    """Add what a code means."""
-    page.line((entry.code, HEADING), (f"  {entry.chapter}", DIM))
-    page.line()
-    for message in entry.messages:
-        _add_wrapped(page, message, DIM, margin="  ", hanging_indent="  ")
-    page.line()
-    for line in entry.text.split("\n"):
-        _add_wrapped(page, line)
-    if "docs/" in entry.text:
-        page.line()
-        page.line(("docs/ is a directory in the clusterboot repository.", DIM))
-
-
-def add_codes(page: Page, entries: Sequence[Entry]) -> None:
-    """Add all codes, chapter by chapter."""
-    page.line("'clusterboot explain CODE' explains a message and what to do about it.")
-    page.line("The code appears in brackets after the message.")
-    page.start_details()
-    for chapter, chapter_entries in groupby(entries, lambda entry: entry.chapter):
-        is_first_chapter = chapter == entries[0].chapter
-        if not is_first_chapter:
-            page.line()
-        page.line((chapter, HEADING))
-        _add_wrapped(page, ", ".join(entry.code for entry in chapter_entries), margin="  ")
-
-
-def _add_wrapped(page: Page, text: str, style: str = "", margin: str = "", hanging_indent: str = "") -> None:
-    """Add a paragraph that is wrapped on any stream. `Page.line` would wrap it only on a terminal."""
-    if list_marker := re.match(r"- |\d+\. ", text):
-        hanging_indent = " " * list_marker.end()
-    width = min(page.console.width, _EXPLAIN_WIDTH)
-    wrapper = textwrap.TextWrapper(
-        width, initial_indent=margin, subsequent_indent=margin + hanging_indent, break_on_hyphens=False
-    )
-    converted = page.text(text).plain  # the ASCII form is longer, so convert first
-    lines = wrapper.wrap(converted) or [""]  # an empty paragraph is an empty line
-    for line in lines:
-        page.line((line, style), hang=None)
 
 
 def _message_prefix(problem: Problem, label: Part) -> list[Part]:

@@ -350,7 +350,7 @@ def test_without_a_command_the_help_is_shown_and_the_status_is_2() -> None:
         ("compare", "[OPTIONS] SOURCE TARGET"),
         ("migrate", "[OPTIONS] SOURCE [TOPOLOGY] [-- COMMAND [ARGS]...]"),
         *((command, "[OPTIONS]") for command in ("ls", "schema")),
-        ("explain", "[OPTIONS] [CODE]"),
+        ("explain", "[OPTIONS] [CODE|PAGE]"),
         ("validate", "[OPTIONS] [TOPOLOGY]..."),
         ("init", "[OPTIONS] [FILE|HOST:PORT]..."),
         ("completion", "[OPTIONS] SHELL"),
@@ -460,7 +460,7 @@ def test_a_command_without_two_dashes_gets_a_hint(words: str) -> None:
         ("ls --nope", "No such option: --nope."),
         (
             "explain conection-refused",
-            "unknown code 'conection-refused'; did you mean 'connection-refused'?",
+            "unknown code or page 'conection-refused'; did you mean 'connection-refused'?",
         ),
     ],
 )

@@ -61,6 +61,8 @@ def test_commands_options_and_values_are_completed(folder: Path) -> None:
     assert _completed(folder, "clusterboot plan --format m") == ["mermaid"]
     assert _completed(folder, "clusterboot restore monday a.yaml --existing r") == ["replace"]
     assert _completed(folder, "clusterboot explain connection-") == ["connection-lost", "connection-refused"]
+    assert _completed(folder, "clusterboot explain wor") == ["worst-hour"]
+    assert _completed(folder, "clusterboot explain resize/add-n") == ["resize/add-nodes"]
 
 
 def test_bash_of_macos_gets_the_script_and_no_complaint_in_each_new_shell(tmp_path: Path) -> None:

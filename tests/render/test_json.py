@@ -34,6 +34,7 @@ from clusterboot.data.results import (
 from clusterboot.errors import SIGNAL_EXITS, Exit, Location, Problem
 from clusterboot.render import json
 from clusterboot.render.explanations import Entry
+from clusterboot.render.manual import Topic
 from tests.render import moving
 from tests.render.paper import NOT_SEEN, REASONS, broken, formed, local, node_rows, valid, verdict
 
@@ -67,7 +68,9 @@ DOCUMENTS: dict[str, Any] = {
     "down": json.down(DownResult(("a",), ("b",))),
     "fault": json.fault(FaultResult("failover", "a", "a:1", True, 0.2)),
     "ls": json.ls(CLUSTERS),
-    "explain": json.explain([Entry("x", "Not Ready", ("… is x.",), "Do: Wait.")]),
+    "explain": json.explain(
+        [Entry("x", "Not Ready", ("… is x.",), "Do: Wait.")], [Topic("form", "Form", "# Form")]
+    ),
 }
 
 

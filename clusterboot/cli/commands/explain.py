@@ -1,4 +1,4 @@
-"""`explain`: what a problem code means, and what to do."""
+"""`explain`: what a problem code means and what to do, or a page of the manual."""
 
 from __future__ import annotations
 
@@ -6,51 +6,77 @@ from difflib import get_close_matches
 from typing import Annotated
 
 from clusterboot import render
-from clusterboot.cli.app import command
+from clusterboot.base.passwords import mask_password
+from clusterboot.cli.app import COMMANDS, command
 from clusterboot.cli.parameters import argument
 from clusterboot.cli.shell import Shell
-from clusterboot.errors import Exit, usage_error
-from clusterboot.render import explanations
+from clusterboot.errors import Exit, UsageError, usage_error
+from clusterboot.render import explanations, manual
 
 
-def _complete_codes(prefix: str) -> list[str]:
-    """Return the codes that begin with `prefix`, for completion."""
-    entries = explanations.read_entries()
+def _complete_names(prefix: str) -> list[str]:
+    """Return the codes and pages that begin with `prefix`. After PAGE/, return that page's sections."""
     # An entry with a `code_prefix` stands for a family of codes, and is not a code itself.
-    return [entry.code for entry in entries if entry.code.startswith(prefix) and not entry.code_prefix]
+    codes = [entry.code for entry in explanations.read_entries() if not entry.code_prefix]
+    topics = [name for name in manual.read_topics() if "/" in prefix or "/" not in name]
+    return [name for name in (*codes, *topics) if name.startswith(prefix)]
 
 
-@command("clusterboot explain connection-refused")
+@command(
+    "clusterboot explain connection-refused",
+    "clusterboot explain worst-hour",
+    "clusterboot explain resize/add-nodes",
+)
 def explain(
     shell: Shell,
-    code: Annotated[
+    name: Annotated[
         str | None,
         argument(
-            "The code in brackets after a message. Omit it to list all codes.",
-            complete=_complete_codes,
-            metavar="CODE",
+            "The code in brackets after a message, a page of the manual, or PAGE/SECTION. "
+            "Omit it to list all codes and pages.",
+            complete=_complete_names,
+            metavar="CODE|PAGE",
         ),
     ] = None,
 ) -> Exit:
-    """Explain what a message code means, and what to do about it."""
+    """Explain a message code, or show a page of the manual."""
     shell.ignore_env_default("quiet")
-    entries = explanations.read_entries()
-    if code is None:
+    if name is None:
+        entries = explanations.read_entries()
+        pages = manual.read_pages()
         shell.show(
-            document=lambda: render.json.explain(entries),
-            text=lambda page: render.problems.add_codes(page, entries),
+            document=lambda: render.json.explain(entries, pages),
+            text=lambda page: render.explain_text.add_index(page, entries, pages),
         )
         return Exit.DONE
-    code = code.strip("[]").lower()
+    name = name.strip("[]").lower()
+    if entry := _entry_for(name):
+        shell.show(
+            document=lambda: render.json.explain([entry], []),
+            text=lambda page: render.explain_text.add_entry(page, entry),
+        )
+    elif topic := manual.read_topics().get(manual.topic_name(name)):
+        shell.show(
+            document=lambda: render.json.explain([], [topic]),
+            text=lambda page: render.explain_text.add_topic(page, topic),
+        )
+    else:
+        raise _unknown_name_error(name)
+    return Exit.DONE
+
+
+def _entry_for(code: str) -> explanations.Entry | None:
+    entries = explanations.read_entries()
     by_code = {entry.code: entry for entry in entries}
     prefix_matches = (entry for entry in entries if entry.code_prefix and code.startswith(entry.code_prefix))
-    entry = by_code.get(code) or next(prefix_matches, None)
-    if entry is None:
-        similar = get_close_matches(code, by_code, n=1)
-        ending = f"; did you mean '{similar[0]}'?" if similar else "."
-        raise usage_error(f"unknown code '{code}'{ending}", "run 'clusterboot explain' to list all codes")
-    shell.show(
-        document=lambda: render.json.explain([entry]),
-        text=lambda page: render.problems.add_explanation(page, entry),
-    )
-    return Exit.DONE
+    return by_code.get(code) or next(prefix_matches, None)
+
+
+def _unknown_name_error(name: str) -> UsageError:
+    hint = "run 'clusterboot explain' to list all codes and pages"
+    if name in COMMANDS:
+        return usage_error(f"'{name}' is a command.", f"run 'clusterboot {name} --help', or {hint}")
+    codes = [entry.code for entry in explanations.read_entries()]
+    similar = get_close_matches(name, [*codes, *manual.read_topics()], n=1)
+    ending = f"; did you mean '{similar[0]}'?" if similar else "."
+    return usage_error(f"unknown code or page '{mask_password(name)}'{ending}", hint)

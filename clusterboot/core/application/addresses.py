@@ -195,7 +195,7 @@ def tls_address_warnings(
     `verified` maps nodes to their certificates. It is empty unless clients check the names in a certificate.
     """
     if plaintext_redirects := [redirect for redirect in redirects if redirect.is_plaintext]:
-        hint = "upgrade to Redis 7.2 or later, or turn on tls-cluster as docs/security.md describes"
+        hint = "upgrade to Redis 7.2 or later, or turn on tls-cluster ('clusterboot explain security/tls')"
         yield _warning(plaintext_redirects, "a port without TLS", Remedy(hint=hint))
     uncovered = []
     for redirect in redirects:

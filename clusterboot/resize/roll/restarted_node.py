@@ -21,7 +21,7 @@ _SSH_FAILED = 255
 # This advice is safe, because the server owns no slots, and so no replica syncs from it.
 _START_STEP = "start it with its data (if it exits, see its log and 'clusterboot explain restart-failed')"
 _REBOOT_STEP = "if its host is still rebooting, wait for it, and allow more time with --timeout"
-_SSH_HINT = "if a reboot ended ssh, wait for the host, and use the script in docs/upgrade.md"
+_SSH_HINT = "if a reboot ended ssh, wait for the host, and use the script in 'clusterboot explain upgrade'"
 _SERVER_STEPS = {
     Cause.TIMED_OUT: _REBOOT_STEP,
     Cause.NO_ROUTE: _REBOOT_STEP,
