@@ -86,6 +86,9 @@ def upgrade_note(view: View) -> str:
     """
     if view.kind == "valkey" or needs_unprotected_bus(view) or view.config.get("tls-cluster") == "yes":
         return ""
+    # From Redis 8, a routine package update can lead to 8.12. For others, `explain` names the setting.
+    if view.version.major < 8:
+        return ""
     return f"if you are upgrading to Redis 8.12 or later, the config file needs '{BUS_PROTECTED_MODE} no'"
 
 

@@ -114,7 +114,8 @@ def test_roles_stay_while_a_primary_is_emptied() -> None:
 @pytest.mark.parametrize(
     ("info", "config", "needs"),
     [
-        ({"redis_version": "7.0.15"}, {}, True),
+        ({"redis_version": "7.0.15"}, {}, False),
+        ({"redis_version": "8.0.2"}, {}, True),
         # It knows the setting, and starts with "no" whatever its configuration says.
         ({"redis_version": "8.10.2"}, {"cluster-bus-port-protected-mode": "no", "tls-cluster": "no"}, True),
         ({"redis_version": "8.10.2"}, {"tls-cluster": "yes"}, False),

@@ -74,6 +74,7 @@ def test_the_next_roll_continues_a_killed_upgrade_and_skips_restarted_nodes(star
         run("roll", file, *unit.command)
         assert sorted(unit.restarted) == sorted(four.addresses)
         assert versions(four) == {"redis 8.10"}
+        assert "if you are upgrading to Redis 8.12" in run("roll", file, "--dry-run", *unit.command).err
         # All servers have started since that time.
         again = run("roll", file, "--since", "2020-01-01T00:00:00+00:00", *unit.command)
         assert again.out.startswith("● Nothing to restart: all nodes are done")
@@ -307,7 +308,7 @@ def test_roll_refuses_wrong_commands_and_clusters_before_the_first_restart(start
     two.configure({"min-replicas-to-write": "0"})
     looked = run("roll", file, "--dry-run", *command)
     dry = looked.out
-    assert "if you are upgrading to Redis 8.12" in looked.err
+    assert "Redis 8.12" not in looked.err
     assert f"1. restart {b}\n      sh -c 'exit 7' {two.ports[1]}\n   2. {b} takes over from {a}\n" in dry
     assert run("roll", file, "-o", "json", *command, exit=5).codes() == ["restart-failed"]
     killing = ("--", "sh", "-c", 'kill -9 "$0" && exit 1 # $1', two.servers.processes[1].pid, "{port}")
