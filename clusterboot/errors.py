@@ -318,6 +318,10 @@ class Problem(NamedTuple):
         return self._replace(remarks=(*self.remarks, *added))
 
 
+# Ends a step that solves the problem, if the steps after it are only alternatives.
+SKIP_REST = "skip the remaining steps"
+
+
 def join_steps(*lines: str) -> str:
     """Join the non-empty lines into `server_steps`. A step may end with an indented line to paste."""
     return "\n".join(line for line in lines if line)

@@ -19,7 +19,7 @@ from clusterboot.core.nodes.disputes import find_disputes
 from clusterboot.core.nodes.memory import is_full
 from clusterboot.core.nodes.views import Views
 from clusterboot.core.safety.fence import fenced_problem, is_fenced
-from clusterboot.errors import Exit, Kind, Lasting, Problem, Urgency, not_ready
+from clusterboot.errors import SKIP_REST, Exit, Kind, Lasting, Problem, Urgency, not_ready
 
 _UP_HINT = f"run '{UP}' to make the missing changes"
 _GOSSIP_HINT = "gossip may still be spreading; check again in a moment"
@@ -353,7 +353,7 @@ def _too_few_replicas(facts: Facts) -> Iterator[Problem]:
         if replica_count >= required_count:
             yield problem.with_hint("wait until its replicas are in sync")
         else:
-            step = "if you cannot risk losing any write, start or add replicas instead, and stop here"
+            step = f"if you cannot risk losing any write, start or add replicas instead, and {SKIP_REST}"
             hint = f"lower min-replicas-to-write to {replica_count}, both at runtime and in the config file"
             lines = (call_line([view.name], f"CONFIG SET min-replicas-to-write {replica_count:d}"),)
             problem = problem.with_hint(hint, server_steps=step, commands=lines)

@@ -21,7 +21,7 @@ from clusterboot.core.plan.placement import declared_primaries
 from clusterboot.core.plan.steps import connected_groups
 from clusterboot.core.safety.fence import fenced_problem, is_fenced
 from clusterboot.core.safety.separate_clusters import join_refusals, outranked_owner_refusals
-from clusterboot.errors import Problem, refusal
+from clusterboot.errors import SKIP_REST, Problem, refusal
 
 
 def topology_refusals(situation: Situation) -> tuple[tuple[Problem, ...], frozenset[Problem]]:
@@ -280,7 +280,7 @@ def _writes_would_stop(situation: Situation) -> Iterator[Problem]:
     # The hint lowers the setting on replicas too, because any replica may be promoted.
     stricter = [name for name in views if needed[name] > new_minimum]
     message = f"{join_few(blocked)} would drop below min-replicas-to-write and reject all writes."
-    step = "if every write has to reach a replica, add nodes to the topology instead, and stop here"
+    step = f"if every write has to reach a replica, add nodes to the topology instead, and {SKIP_REST}"
     # The setting must stay lower if the shortage outlasts the run. Otherwise, only the run needs the change.
     if any(at_end[name] < needed[name] for name in blocked):
         hint = f"lower min-replicas-to-write to {new_minimum}, and make the same change in the config files"

@@ -21,7 +21,7 @@ from clusterboot.core.nodes.replication_history import was_promoted
 from clusterboot.core.nodes.versions import move_version_refusal
 from clusterboot.core.nodes.views import Item, Views
 from clusterboot.core.plan.steps import AddSlots, MoveSlots
-from clusterboot.errors import Problem, join_steps, refusal
+from clusterboot.errors import SKIP_REST, Problem, join_steps, refusal
 
 
 def _unowned_refusal(owner: str, others: Sequence[str], owner_id: str, slots: Slots) -> Problem:
@@ -40,7 +40,7 @@ def _unowned_refusal(owner: str, others: Sequence[str], owner_id: str, slots: Sl
         hint="rerun the same command",
         server_steps=join_steps(
             f"if {join_words(others)} still {inflect('has its', others)} data, list {it_or_them(others)} "
-            f"under 'nodes', run '{STATUS}' to see how to start {it_or_them(others)} safely, and stop here",
+            f"under 'nodes', run '{STATUS}' to see how to start {it_or_them(others)} safely, and {SKIP_REST}",
             f"run 'CLUSTER BUMPEPOCH' on {owner}",
             f"run 'CLUSTER SETSLOT n NODE {owner_id}' on {owner} for each of these slots",
         ),

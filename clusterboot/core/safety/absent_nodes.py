@@ -35,7 +35,7 @@ from clusterboot.core.safety.ordinary_outages import (
     resume_step,
     retire_remedy,
 )
-from clusterboot.errors import Problem, Remedy, Urgency, join_steps
+from clusterboot.errors import SKIP_REST, Problem, Remedy, Urgency, join_steps
 
 # The step forbids --fix after a downgrade. Valkey's log suggests --fix even for an AOF that a newer version
 # wrote, but --fix would truncate that AOF.
@@ -46,7 +46,7 @@ READ_LOG_STEP = (
     "or valkey-check-aof with --fix on the .aof file named in the log. Once the cause is fixed, start the "
     "server again with its data and the same options"
 )
-STOP_IF_RUNNING_STEP = f"if any of these servers is now running, stop here and {RERUN_STATUS}"
+STOP_IF_RUNNING_STEP = f"if any of these servers is now running, {SKIP_REST} and {RERUN_STATUS}"
 HOLD_BEFORE_START_HINT = (
     "do not start any server yet, because a server with older data would overwrite newer keys. "
     "First, put all full syncs on hold"
@@ -324,7 +324,7 @@ def _former_primary_remedy(
     server_steps = join_steps(
         _copy_disk_step(nodes, copy_reason),
         _steps_if_running(nodes, views),
-        f"if the cluster lacks no keys, {start}, and stop here. A former primary becomes a replica",
+        f"if the cluster lacks no keys, {start}, and {SKIP_REST}. A former primary becomes a replica",
         (
             f"{held_syncs.delete_nodes_conf_step(names)}, so that {inflect('its', names)} keys are merged. "
             f"{held_syncs.OLD_KEYS_CAUTION}"

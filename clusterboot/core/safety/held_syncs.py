@@ -23,7 +23,7 @@ from clusterboot.core.nodes.waiting_replicas import (
     is_sync_lossless,
     waiting_replicas,
 )
-from clusterboot.errors import Exit, Kind, Problem, Remedy, Urgency, join_steps, warning
+from clusterboot.errors import SKIP_REST, Exit, Kind, Problem, Remedy, Urgency, join_steps, warning
 
 # With all of these settings, a primary starts no full sync for an hour. Redis 6.2 has only the first two, and
 # needs one command for each. Their order matters on Redis 6.2. With this order, a sync that is requested
@@ -118,7 +118,7 @@ def repair_network_steps(names: Sequence[str], views: Views) -> str:
         first_view = next(iter(views.values()))
         commands = "".join(f"\n  {command}" for command in hold_commands(first_view))
     hold = f"{if_running}, run this with redis-cli on {hosts}:{commands}"
-    return join_steps(hold, f"{if_running}, repair the network now and stop here")
+    return join_steps(hold, f"{if_running}, repair the network now and {SKIP_REST}")
 
 
 def save_and_stop_step(names: Sequence[str], views: Iterable[View]) -> str:

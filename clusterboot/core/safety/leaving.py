@@ -21,7 +21,7 @@ from clusterboot.core.nodes.versions import can_replicate
 from clusterboot.core.nodes.views import Peer, View, Views, to_int
 from clusterboot.core.safety.rescue import give_up_keys_remedy
 from clusterboot.core.safety.unlisted_nodes import FROM_BACKUP_STEP, nodes_from_backups
-from clusterboot.errors import Exit, Kind, Lasting, Problem, Remedy, refusal, warning
+from clusterboot.errors import SKIP_REST, Exit, Kind, Lasting, Problem, Remedy, refusal, warning
 from clusterboot.topology import Node, RetireEntry, Topology
 
 
@@ -352,7 +352,7 @@ def _lost_slots_refusals(name: str, node_id: str, lines: dict[str, Peer], views:
     promoted = next((view.name for view in with_keys if was_promoted(view)), None)
     # If the lost node still has a replica, the remedy gives the slots to that replica, even if it lacks keys.
     heir = next((view.name for view in views.values() if view.me.primary_id == node_id), None)
-    steps = f"if you can start {name} with its data, list it under 'nodes' instead, and stop here"
+    steps = f"if you can start {name} with its data, list it under 'nodes' instead, and {SKIP_REST}"
     # Unlike `heir`, this replica is fit to take over: `successor_of` skips replicas that lack the data.
     if replica := successor_of(node_id, views):
         keys_note = f"Its replica {replica.name} has their keys and will take over automatically"

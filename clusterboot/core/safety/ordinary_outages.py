@@ -17,7 +17,7 @@ from clusterboot.core.nodes.failovers import last_copy_reason
 from clusterboot.core.nodes.versions import missing_modules
 from clusterboot.core.nodes.views import Views, group_pairs
 from clusterboot.core.safety import held_syncs
-from clusterboot.errors import Kind, Remedy, join_steps
+from clusterboot.errors import SKIP_REST, Kind, Remedy, join_steps
 
 # A rule returns one remedy for a group of nodes that need the same advice.
 _Rule = Callable[[Sequence[AwayNode], Views], Remedy]
@@ -93,7 +93,7 @@ def retire_remedy(members: Sequence[str], *, append: bool = False, command: str 
 def resume_step(names: Sequence[str]) -> str:
     """Return the step for servers that accept connections but do not answer."""
     subject = inflect("it is", names)
-    return f"resume {join_words(names)} if {subject} paused, or wait if {subject} busy, and stop here"
+    return f"resume {join_words(names)} if {subject} paused, or wait if {subject} busy, and {SKIP_REST}"
 
 
 def _names(nodes: Sequence[AwayNode]) -> list[str]:
@@ -170,7 +170,7 @@ def _start_step(nodes: Sequence[AwayNode], views: Views) -> str:
         start += f" and the {modules} (loadmodule)"
     if not all(node.down for node in nodes):
         start += f", or repair the network to {it_or_them(nodes)}"
-    return f"{start}, and stop here"
+    return f"{start}, and {SKIP_REST}"
 
 
 def _read_log_remark(nodes: Sequence[AwayNode]) -> str:

@@ -32,7 +32,7 @@ from clusterboot.core.safety import held_syncs
 from clusterboot.core.safety.absent_nodes import HOLD_BEFORE_START_HINT, READ_LOG_STEP, STOP_IF_RUNNING_STEP
 from clusterboot.core.safety.newer_replicas import key_loss_problem, newer_replica_problems, urgent_problem
 from clusterboot.core.safety.ordinary_outages import resume_step
-from clusterboot.errors import Lasting, Problem, Remedy, join_steps
+from clusterboot.errors import SKIP_REST, Lasting, Problem, Remedy, join_steps
 from clusterboot.topology import Auth, Tls
 
 # This value of cluster-migration-barrier keeps replicas in their shards. A replica migrates only if its
@@ -201,7 +201,7 @@ def _rdb_ignored(views: Views) -> Iterator[Problem]:
     nodes = join_words(names)
     steps = join_steps(
         f"if {nodes} {inflect('has', names)} no dump.rdb, or did not log 'Creating AOF base file' at the "
-        f"last start, run this and stop here:\n  {call_line(names, 'BGREWRITEAOF')}",
+        f"last start, run this and {SKIP_REST}:\n  {call_line(names, 'BGREWRITEAOF')}",
         f"kill {nodes} with 'kill -9'. Do not use SHUTDOWN or 'systemctl stop', which overwrite dump.rdb",
         f"move appendonlydir on {nodes} to a safe place. It contains the writes since the restart, and the "
         f"cluster will not have them. {held_syncs.OLD_KEYS_CAUTION}",

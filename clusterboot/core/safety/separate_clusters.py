@@ -21,7 +21,7 @@ from clusterboot.core.plan.placement import Placement
 from clusterboot.core.plan.steps import DropSlots, connected_groups
 from clusterboot.core.safety.held_syncs import OLD_KEYS_CAUTION
 from clusterboot.core.safety.unlisted_nodes import nodes_from_backups
-from clusterboot.errors import Kind, Problem, Remedy, refusal
+from clusterboot.errors import SKIP_REST, Kind, Problem, Remedy, refusal
 from clusterboot.topology import Topology
 
 _OWN_TOPOLOGY_HINT = "give each cluster its own topology"
@@ -245,7 +245,7 @@ def _reused_server_step(servers: Sequence[View]) -> str | None:
     keys = count_of(sum(view.key_count for view in servers), "key")
     return (
         f"if the data on {join_words(names)} ({keys}) is an unwanted leftover, run 'SHUTDOWN SAVE' there, "
-        f"move dump.rdb, appendonly* and nodes.conf away, start {it_or_them(names)}, and stop here"
+        f"move dump.rdb, appendonly* and nodes.conf away, start {it_or_them(names)}, and {SKIP_REST}"
     )
 
 
@@ -332,7 +332,7 @@ def _lone_servers_remedy(servers: Sequence[View]) -> Remedy:
         keys = count_of(sum(view.key_count for view in servers), "key")
         step = (
             f"if the data on {nodes} ({keys}) belongs to another cluster, remove {nodes} from 'nodes' and "
-            "stop here"
+            f"{SKIP_REST}"
         )
     hint = (
         "if the data belongs in this cluster, merge it. The cluster's values win, and the others are saved "
@@ -433,6 +433,6 @@ def _disjoint_parts_refusal(parts: Sequence[_Group], views: Views) -> Problem:
         node=owner,
         hint=f"run '{REBALANCE}'. No slot has two owners, so all keys are kept",
         server_steps="make sure that these nodes belong to one cluster (for example, restored from its "
-        f"backups). If they do not, {_OWN_TOPOLOGY_HINT} and stop here",
+        f"backups). If they do not, {_OWN_TOPOLOGY_HINT} and {SKIP_REST}",
         commands=(REBALANCE,),
     )

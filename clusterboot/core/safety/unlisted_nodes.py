@@ -26,10 +26,10 @@ from clusterboot.core.plan.steps import connected_groups
 from clusterboot.core.safety.held_syncs import release_lines
 from clusterboot.core.safety.ordinary_outages import retire_remedy
 from clusterboot.core.safety.rescue import give_up_keys_remedy
-from clusterboot.errors import Kind, Problem, Remedy, refusal
+from clusterboot.errors import SKIP_REST, Kind, Problem, Remedy, refusal
 
 FROM_BACKUP_STEP = (
-    "if you have a backup of its data, start a node from that backup without nodes.conf, and stop here"
+    f"if you have a backup of its data, start a node from that backup without nodes.conf, and {SKIP_REST}"
 )
 
 
@@ -295,7 +295,9 @@ def _lost_contact_text(lost: _Unlisted) -> str:
 
 def _relist_step(lost: _Unlisted) -> str:
     """Return the step for a lost member whose disk may have keys: list it again, so `status` can advise."""
-    return f"if {lost.peer.address} still has its data, add it to 'nodes' before you start it, and stop here"
+    return (
+        f"if {lost.peer.address} still has its data, add it to 'nodes' before you start it, and {SKIP_REST}"
+    )
 
 
 def _has_backup_refusal(lost: _Unlisted, restored: View, retire: Remedy) -> Problem:
@@ -428,10 +430,10 @@ def _live_nodes_refusal(
     else:
         if len(members) == 1:
             detail = "It belongs to the same cluster"
-            add_advice = "if the unlisted node should stay, add it to 'nodes' and stop here"
+            add_advice = f"if the unlisted node should stay, add it to 'nodes' and {SKIP_REST}"
         else:
             detail = "They belong to the same cluster"
-            add_advice = "if the unlisted nodes should stay, add them to 'nodes' and stop here"
+            add_advice = f"if the unlisted nodes should stay, add them to 'nodes' and {SKIP_REST}"
         remedy = {**retire, "server_steps": f"{wait_advice}{add_advice}"}
     message = (
         f"{with_verb(names, 'knows')} {listed}, which {inflect('is', members)} not in the topology. {detail}."

@@ -44,7 +44,7 @@ def test_the_ordinary_advice_is_short_and_covers_a_machine_that_is_gone() -> Non
     world = failed_over()
     problem = advice(world)["a"]
     assert problem.advice == (
-        "1. start a with its data, and stop here: it will resync. Copy its files first if "
+        "1. start a with its data, and skip the remaining steps: it will resync. Copy its files first if "
         "unreplicated writes matter. If it exits, check its log\n"
         "2. if it is gone, replace its address everywhere with an empty server's, "
         f"""add 'retire: ["{world["a"].id}"]' to the topology, then run '{REBALANCE}'"""
@@ -57,7 +57,7 @@ def test_the_ordinary_advice_is_short_and_covers_a_machine_that_is_gone() -> Non
 def test_a_machine_with_a_primary_and_another_shards_replica_gets_one_advice() -> None:
     problems = advice(failed_over("aB"), "aB")
     assert problems["a"].advice == problems["B"].advice
-    assert problems["a"].advice.startswith("1. start a and B with their data, and stop here")
+    assert problems["a"].advice.startswith("1. start a and B with their data, and skip the remaining steps")
 
 
 def test_a_former_primary_that_does_not_answer_may_only_be_cut_off() -> None:
@@ -101,7 +101,9 @@ def test_a_disk_that_may_be_the_last_copy_is_copied_first(info, keys, restarted,
     copy, rejoin, merge, *_ = str(problem.server_steps).splitlines()
     assert copy.startswith("copy the data directory of a to a safe place")
     assert why in copy
-    assert rejoin.startswith("if the cluster lacks no keys, start a with its data, and stop here")
+    assert rejoin.startswith(
+        "if the cluster lacks no keys, start a with its data, and skip the remaining steps"
+    )
     assert merge.startswith("delete nodes.conf")
     assert merge.endswith("Deleted keys and older values may come back")
     assert (problem.retire, problem.commands) == ((world["a"].id,), (REBALANCE,))

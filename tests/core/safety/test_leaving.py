@@ -178,7 +178,7 @@ def test_a_node_with_keys_of_lost_slots_may_not_have_all_of_them() -> None:
     )
     assert (
         problem.server_steps
-        == "if you can start old with its data, list it under 'nodes' instead, and stop here"
+        == "if you can start old with its data, list it under 'nodes' instead, and skip the remaining steps"
     )
     assert problem.hint == "assign these slots to a, giving up any keys that it lacks:"
 

@@ -140,7 +140,7 @@ def test_a_replica_that_does_not_list_the_slots_of_its_dead_primary_restarts_wit
 def test_a_server_that_is_stuck_is_killed_only_as_a_last_resort() -> None:
     world, silent = shards("aA"), Problem("not-answering", "it does not answer.")
     wait, kill, *_ = str(way_out(world, "aA", held(living(world)), silent)["a"].server_steps).splitlines()
-    assert wait.endswith("if they are paused, or wait if they are busy, and stop here")
+    assert wait.endswith("if they are paused, or wait if they are busy, and skip the remaining steps")
     assert kill.startswith("only if the process stays stuck, kill a and A with 'kill -9'")
 
 

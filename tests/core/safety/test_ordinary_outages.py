@@ -62,7 +62,7 @@ ORDINARY = {
         living(shards("A")),
         "A",
         DOWN,
-        "1. start A with its data, and stop here. If it exits, check",
+        "1. start A with its data, and skip the remaining steps. If it exits, check",
     ),
     "a replica's host": (living(shards("A")), "A", NO_ROUTE, "1. start A with its data, or repair the"),
     "a host": (living(failed_over("aB")), "aB", NO_ROUTE, "1. start a and B with their data, or repair"),
@@ -71,7 +71,12 @@ ORDINARY = {
     "a paused former primary": (living(failed_over()), "a", PAUSED, "1. resume a "),
     "the host of an only copy": (ONLY_COPY, "a", NO_ROUTE, "1. start a with its data, or repair"),
     "a paused only copy": (ONLY_COPY, "a", PAUSED, "1. resume a "),
-    "an only copy": (ONLY_COPY, "a", DOWN, "1. start a with its data, and stop here. Without an AOF"),
+    "an only copy": (
+        ONLY_COPY,
+        "a",
+        DOWN,
+        "1. start a with its data, and skip the remaining steps. Without an AOF",
+    ),
     "a primary with an AOF": (
         before_the_election(aof_enabled="1"),
         "a",

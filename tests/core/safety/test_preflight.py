@@ -181,7 +181,10 @@ def test_only_the_hint_about_living_members_lets_them_leave() -> None:
     assert (gone.code, alive.code) == ("ghost", "stranger")
     assert f"""add 'retire: ["{stranger(1).id}"]' to""" in str(gone.hint)
     assert f"""add 'retire: ["{stranger(1).id}", "10.9.9.9:6380"]' to""" in str(alive.hint)
-    assert alive.server_steps == "if the unlisted node should stay, add it to 'nodes' and stop here"
+    assert (
+        alive.server_steps
+        == "if the unlisted node should stay, add it to 'nodes' and skip the remaining steps"
+    )
     others = THREE._replace(retire=(RetireEntry(stranger(9).id),))
     assert not {gone.hint, alive.hint} & {problem.hint for problem in node_refusals(others, world.views())}, (
         "add them there"

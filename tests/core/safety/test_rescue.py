@@ -203,7 +203,7 @@ def test_a_primary_that_has_ignored_its_rdb_file_is_killed_and_not_shut_down(inf
         assert "kill a with 'kill -9'" in str(problem.server_steps)
         assert "--appendonly no" in str(problem.server_steps)
         # The way out without a dump.rdb is one step, and is the same on the screen and in `server_steps`.
-        assert f"stop here:\n  {on('a', 'BGREWRITEAOF')}\nkill" in str(problem.server_steps)
+        assert f"skip the remaining steps:\n  {on('a', 'BGREWRITEAOF')}\nkill" in str(problem.server_steps)
         assert problem.commands == (on("a", "CONFIG SET appendonly yes"),)
 
 

@@ -42,7 +42,9 @@ def test_a_former_primary_rejoins_without_an_alarm_or_a_deleted_key(
 
     def advised() -> bool:
         first, *_ = problems(run("status", file, "-o", "json", exit=None), "reasons")
-        return str(first["unless"]).startswith(f"start {nodes.addresses[0]} with its data, and stop here")
+        return str(first["unless"]).startswith(
+            f"start {nodes.addresses[0]} with its data, and skip the remaining steps"
+        )
 
     nodes.until(advised, "the advice is to start it")
     if hold:

@@ -49,7 +49,8 @@ _COMMAND = re.compile(r"(clusterboot|redis-cli|REDISCLI_AUTH=)")
 # Steps that need no action here: there is no backup, every node is in its cluster's topology, and servers
 # always start with cluster-enabled yes.
 _NOTHING_TO_DO = re.compile(
-    r"(if|resume) .*stop here|make sure that|copy the data|set 'cluster-enabled yes'|correct the problems"
+    r"(if|resume) .*skip the remaining steps|make sure that|copy the data"
+    r"|set 'cluster-enabled yes'|correct the problems"
 )
 _ANNOUNCED = "may come back"
 _URGENT = re.compile(r"in seconds|within \d+ s\.|now\.|once the hold is released")
@@ -285,7 +286,7 @@ class Person:
         world = self.world
         sentence, _, below = step.partition("\n")
         named = self.named(sentence)
-        stop = "stop here" in sentence
+        stop = "skip the remaining steps" in sentence
         if "repair the network" in sentence:
             cut = any(index in world.cut and world.runs(index) for index in named) or "between" in sentence
             world.heal() if cut else None
