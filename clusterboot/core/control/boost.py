@@ -224,9 +224,10 @@ class Boost:
         lowered = [name for name in names if name in self._lowered]
         if not lowered or not self.high_timeout_ms:
             return None
+        # The lowering counts too: the first nodes already ping, and that slows down the lowering of the rest.
+        start = now()
         await self._set_timeouts(lowered, timeouts.NUDGE_TIMEOUT_MS)
         self._too_low.update(lowered)  # so that `adapt_timeouts` retries a node that misses the raise below
-        start = now()
         await asyncio.sleep(timeouts.NUDGE_SECONDS)
         await self._set_timeouts(lowered, self.high_timeout_ms)
         return now() - start

@@ -26,6 +26,10 @@ _START_FRACTION = 0.9
 _STALL_SECONDS = 1.0
 # Pings in the first batch. Two cores can answer them in a fifth of a second.
 _FIRST_PINGS = 2_000
+# A batch does not grow beyond this fraction of the nodes. If most nodes have the low timeout and the host
+# stalls, they flag each other as failing. They are then too busy reconnecting to accept a higher timeout,
+# which can last for minutes.
+_MAX_FRACTION = 0.25
 # The nodes count as busy if they reply more than this many seconds slower than usual.
 _BUSY_SECONDS = 0.25
 # "Usual" is the fastest response time in this many recent looks.
@@ -69,15 +73,17 @@ class Nudges:
         nudged_at = now()
         for name in batch:
             self._nudged_at[name] = nudged_at
-        # A nudge ends with two round trips, so the allowed time includes them.
+        # A nudge needs four round trips, so the allowed time includes them.
         round_trip_seconds = min(usual_seconds, _BUSY_SECONDS)
-        allowed_seconds = NUDGE_SECONDS + _BUSY_SECONDS + 2 * round_trip_seconds
+        allowed_seconds = NUDGE_SECONDS + _BUSY_SECONDS + 4 * round_trip_seconds
         was_slow = batch_seconds > allowed_seconds
         was_large = len(batch) * pings_per_node >= self._pings_per_batch / 2
         # Resize the next batch so that it takes about the allowed time. A small, fast batch is ignored,
         # because it says nothing about how many pings the nodes can take.
         if was_slow or was_large:
-            self._pings_per_batch *= allowed_seconds / batch_seconds
+            fitting_pings = self._pings_per_batch * allowed_seconds / batch_seconds
+            max_pings = max(_FIRST_PINGS, _MAX_FRACTION * len(watch.views) * pings_per_node)
+            self._pings_per_batch = min(fitting_pings, max_pings)
         return True
 
     def _note_growth(self, watch: Watch) -> None:

@@ -36,6 +36,14 @@ async def test_many_nodes_get_the_high_timeout_even_above_their_own_and_get_thei
     assert boost.high_timeout_ms == 0, "a node that joins later in this run keeps its own timeout"
 
 
+async def test_a_nudge_counts_as_slow_if_the_nodes_are_busy_while_they_are_lowered() -> None:
+    """Otherwise batches grow until most nodes have the low timeout, and flag each other as failing."""
+    fleet = Fleet(MANY)
+    boost = await boosted(fleet)
+    fleet.then("n2", Act(), Act(after=0.8))
+    assert await boost.nudge(["n1", "n2"]) == pytest.approx(0.8 + NUDGE_SECONDS, abs=0.01)
+
+
 async def test_a_node_that_misses_the_end_of_its_nudge_gets_the_high_timeout_when_it_answers_again() -> None:
     fleet = Fleet(MANY)
     boost = await boosted(fleet)
@@ -157,13 +165,21 @@ def look(*, known: float = 1.0, answer_seconds: float = 0.02, ready: int = 0, aw
     )
 
 
-@pytest.mark.parametrize(("rate", "size"), [(1_500, 2), (9_000, 13), (60_000, 88)])
+@pytest.mark.parametrize(("rate", "size"), [(1_200, 2), (9_000, 14), (30_000, 48)])
 async def test_a_batch_has_as_many_nodes_as_the_machine_can_serve_in_time(rate: int, size: int) -> None:
     machine = Machine(rate)
     nudges = Nudges(machine)
     for _ in range(5):
         assert await nudges.after_look(look())
     assert len(machine.batches[-1]) == size
+
+
+async def test_even_on_a_fast_machine_only_a_quarter_of_the_nodes_is_nudged_at_once() -> None:
+    machine = Machine(10**6)
+    nudges = Nudges(machine)
+    while await nudges.after_look(look()):
+        pass
+    assert max(len(batch) for batch in machine.batches) == 75
 
 
 async def test_replicas_are_nudged_first_each_node_once_and_ready_nodes_never() -> None:
