@@ -1,9 +1,9 @@
-"""The terminal during and after `up`, from a real run, as pictures for light and dark pages.
+"""The terminal in real runs, as pictures for light and dark pages.
 
     make pictures
 
-starts the six servers of topologies/local.yaml, joins them, and writes docs/pictures: what the terminal shows
-while they are joined, and what it shows at the end. rich makes the pictures.
+writes docs/pictures: the preview of a change, and the progress while the six servers of topologies/local.yaml
+are joined. rich makes the pictures.
 """
 
 from __future__ import annotations
@@ -15,26 +15,30 @@ import tempfile
 import time
 from pathlib import Path
 
+from redis.cluster import RedisCluster
 from rich.console import Console
 from rich.terminal_theme import DEFAULT_TERMINAL_THEME, SVG_EXPORT_THEME
+from rich.text import Text
 
 from clusterboot.base.deadline import Deadline
-from clusterboot.core.results import UpResult
 from clusterboot.core.up import up as up_operation
 from clusterboot.events import Event
 from clusterboot.local.clusters import spawn, stop
 from clusterboot.local.spawned import cluster_key
-from clusterboot.render import script, text
 from clusterboot.render.live import LiveReporter
-from clusterboot.render.page import Page
 from clusterboot.topology import Topology, load
 from clusterboot.wire.client import Fleet
+from tests.harness.cli import clusterboot
+from tests.harness.servers import Servers
 
 _ROOT = Path(__file__).parents[1]
 _FILE = _ROOT / "topologies/local.yaml"
 _THEMES = {"light": DEFAULT_TERMINAL_THEME, "dark": SVG_EXPORT_THEME}
 # Servers reject writes for two seconds after they start.
 _AWAKE = 2.5
+_UP = "up topology.yaml"
+_PREVIEW = "up orders.yaml --rebalance --dry-run"
+_KEYS = 120_000
 
 
 def main() -> None:
@@ -45,44 +49,61 @@ def main() -> None:
         spawn(topology, file=_FILE, timeout=30, passwords={})
         try:
             time.sleep(_AWAKE)
-            result = asyncio.run(_up(topology))
+            asyncio.run(_up(topology))
         finally:
             stop(cluster_key(_FILE, topology.all_nodes), wait=10)
-    console = _console()
-    command = script.connect_command("redis-cli", topology.nodes[0], None, password=False)
-    page = Page(console)
-    text.up(page, result, connect=f"connect: {command}")
-    page.print()
-    _save(console, "ready")
+    console = _console(_PREVIEW)
+    console.print(preview())
+    _save(console, "preview")
 
 
-async def _up(topology: Topology) -> UpResult:
+def preview() -> Text:
+    """Return what a dry run shows after two nodes were added to the file of a cluster with keys."""
+    with Servers("valkey91", 8, slowlog=False) as servers:
+        nodes = [
+            {"name": f"orders-{number}", "host": servers.host, "port": port}
+            for number, port in enumerate(servers.ports, 1)
+        ]
+        file = servers.folder / "orders.yaml"
+        file.write_text(servers.topology(nodes=nodes[:6], replicas=1))
+        formed = clusterboot("up", file)
+        assert formed.exit == 0, formed
+        with RedisCluster(servers.host, servers.ports[0]) as client:
+            client.mset_nonatomic({f"order:{number}": "x" * 500 for number in range(_KEYS)})
+        file.write_text(servers.topology(nodes=nodes, replicas=1))
+        terminal = {"FORCE_COLOR": "1", "NO_COLOR": None, "TERM": "xterm", "COLUMNS": "80", "LINES": "50"}
+        shown = clusterboot(*_PREVIEW.split(), cwd=servers.folder, env=terminal)
+        assert shown.exit == 0, shown
+    return Text.from_ansi(shown.out.rstrip())
+
+
+async def _up(topology: Topology) -> None:
     """Join the nodes, and save what the terminal shows when half of them are ready."""
     fleet = Fleet(topology, lambda node: (None, None))
     saved = False
-    with LiveReporter(_console(), time.monotonic) as screen:
+    with LiveReporter(_console(_UP), time.monotonic) as screen:
 
         def report(event: Event) -> None:
             nonlocal saved
             screen(event)
             if not saved and screen.live is not None and 2 * screen.peak_ready_count >= screen.node_count > 0:
                 saved = True
-                console = _console()
+                console = _console(_UP)
                 console.print(screen.live.get_renderable(), "")
                 _save(console, "joining")
 
         try:
-            return await up_operation.up(up_operation.UpRequest(topology, fleet, report, Deadline(60)))
+            await up_operation.up(up_operation.UpRequest(topology, fleet, report, Deadline(60)))
         finally:
             await fleet.close()
 
 
-def _console() -> Console:
+def _console(arguments: str) -> Console:
     """Return a terminal on which the command has just been typed."""
     console = Console(
         file=io.StringIO(), record=True, width=80, height=24, force_terminal=True, highlight=False
     )
-    console.print("$ clusterboot up topology.yaml")
+    console.print(f"$ clusterboot {arguments}")
     return console
 
 

@@ -10,7 +10,6 @@ import shutil
 import subprocess
 import sys
 import tomllib
-from html import unescape
 from itertools import groupby
 from operator import itemgetter
 from pathlib import Path
@@ -234,14 +233,6 @@ def alike(text: str) -> str:
 _, ONE, SEVERAL = blocks(PAGES["ci"], "sh")
 CONSOLE = "".join(blocks(PAGES["local"], "console"))
 _TYPED = re.sub(r"(?m)^(?!\$ ).*\n", "", CONSOLE)
-
-
-@pytest.mark.parametrize("theme", ["light", "dark"])
-def test_the_picture_in_the_readme_shows_the_result_of_the_console_example(theme: str) -> None:
-    svg = (ROOT / f"docs/pictures/ready-{theme}.svg").read_text()
-    shown = unescape(re.sub(r"<.*?>", "", svg)).replace("\xa0", " ")
-    result = CONSOLE[CONSOLE.index("● Ready") : CONSOLE.rindex("$ ")]
-    assert "".join(alike(result).split()) in "".join(alike(shown).split()), "run: make pictures"
 
 
 @pytest.mark.server

@@ -86,7 +86,7 @@ def migrate(
     ask_pass: parameters.AskTargetPass = False,
     user_command: Sequence[str] = (),
 ) -> Exit:
-    """Move a live server or cluster into a cluster, losing no write.
+    """Move a server or cluster into a cluster while clients write.
 
     It copies all keys, follows the source's writes, compares both sides, and cuts over. From then on, the
     source refuses writes. After '--', give the command that switches your clients to the target. It runs on
