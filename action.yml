@@ -45,7 +45,7 @@ inputs:
     description: The file of that certificate's key. Not used with a topology.
     default: ""
   version:
-    description: The clusterboot release to install by its tag, such as 0.1.0. Defaults to the action's version.
+    description: The clusterboot release to install by its tag, such as 1.0.0. Defaults to the action's version.
     default: ""
 
 outputs:

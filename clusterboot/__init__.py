@@ -4,7 +4,7 @@ The public names are imported only on first use, so that this file loads quickly
 plugin and the guardian (the process that cleans up throwaway clusters) all import this file when they start.
 """
 
-__version__ = "0.1.0"
+__version__ = "1.0.0"
 __all__ = [
     "ClusterbootError",
     "Node",

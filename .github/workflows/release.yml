@@ -1,6 +1,6 @@
 # Publishes a release on PyPI. To make one: set the version in clusterboot/__init__.py, write its heading in
-# CHANGELOG.md, and push a tag such as v0.1.0. PyPI trusts this workflow (docs.pypi.org/trusted-publishers), so
-# there is no password. Then move the tag that users of the action name: git tag -f v0 && git push -f origin v0
+# CHANGELOG.md, and push a tag such as v1.0.0. PyPI trusts this workflow (docs.pypi.org/trusted-publishers), so
+# there is no password. Then move the tag that users of the action name: git tag -f v1 && git push -f origin v1
 name: release
 on:
   push:
