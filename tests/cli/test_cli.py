@@ -473,7 +473,8 @@ def test_wrong_values_are_reported_in_plain_english(file: Path, words: str, mess
 
 def test_a_code_is_explained_with_the_entry_of_the_docs() -> None:
     explained = clusterboot("explain", "[CONNECTION-refused]", env={"CLUSTERBOOT_QUIET": "1"}).out
-    assert max(map(len, explained.splitlines())) <= 80
+    [long_line] = [line for line in explained.splitlines() if len(line) > 80]
+    assert re.fullmatch(r" +'--repl-diskless-sync [^']+'\.", long_line), "what is pasted stays on one line"
     assert explained.startswith("connection-refused  Nodes that cannot be reached\n\n  … cannot be reached: ")
     assert "\nDo: Follow the hint from 'clusterboot status'" in explained
     for code, shown in (("topology-role", "topology-…"), ("topology-unreadable", "topology-unreadable")):

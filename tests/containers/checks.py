@@ -198,6 +198,7 @@ def test_the_container_has_tls_a_password_and_a_health_check_that_sees_an_outage
         wait_until_healthy(container)
         assert run(*inside, "id", "-u") == "10001\n"
         assert run(*inside, "valkey-cli", "--version").startswith("valkey-cli 9.")
+        assert run(*inside, "clusterboot", "explain", "worst-hour").startswith("The cluster is down")
         login = {"ssl": True, "ssl_ca_certs": str(tmp_path / "ca.pem")}
         if own:
             login |= {"password": " a $b\\c", "ssl_check_hostname": False}

@@ -120,7 +120,8 @@ def try_install(command: str, repository: Path, place: str, folder: Path) -> Non
         output = run(FORM, folder, fails=True, **env)
         assert "choose a server with --server PATH" in output
         run(output.splitlines()[-1], folder, **env)
-    # `explain` reads a Markdown file, which has to be in the package.
+    # `explain` reads Markdown files, which have to be in the package.
+    assert "Put full syncs on hold" in run("clusterboot explain worst-hour", folder, **env)
     assert "nothing is listening at" in run("clusterboot explain connection-refused", folder, **env)
     assert FORMED.search(run(FORM, folder, **env))
     if place != ".":

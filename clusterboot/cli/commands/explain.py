@@ -22,11 +22,7 @@ def _complete_names(prefix: str) -> list[str]:
     return [name for name in (*codes, *topics) if name.startswith(prefix)]
 
 
-@command(
-    "clusterboot explain connection-refused",
-    "clusterboot explain worst-hour",
-    "clusterboot explain resize/add-nodes",
-)
+@command("clusterboot explain connection-refused", "clusterboot explain worst-hour")
 def explain(
     shell: Shell,
     name: Annotated[

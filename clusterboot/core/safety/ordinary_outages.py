@@ -211,10 +211,9 @@ def _rejoin(nodes: Sequence[AwayNode], views: Views, *, has_retire: bool) -> Rem
         steps.append(resume_step(paused))
     start = _start_step(nodes, views)
     if former:
-        outcome = "it will resync" if len(nodes) == 1 else "they will resync"
         all_former = len(former) == len(nodes)
         whose = inflect("its", nodes) if all_former else f"{join_words(former)}'s"
-        start += f": {outcome}. Copy {whose} files first if unreplicated writes matter"
+        start += f". Copy {whose} files first if unreplicated writes matter"
     steps.append(start + _read_log_remark(nodes))
     remedy = retire_remedy([node.id for node in nodes], append=has_retire)
     hint = f"if {inflect('it is', nodes)} gone, {replace_address_step(nodes)}, {remedy['hint']}"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections import Counter
 from dataclasses import replace
 from itertools import combinations, product
@@ -20,6 +21,7 @@ from clusterboot.core.safety.preflight import node_warnings
 from clusterboot.errors import Exit, Kind, Lasting
 from clusterboot.topology import Topology
 from tests.core.plan.samples import described, zoned
+from tests.docs.pages import PAGES
 from tests.models.world import examples, node
 
 
@@ -49,6 +51,23 @@ y y y y y y y y y y
 - - - - - - - - y y
 - - s s s s s s y y
 """
+
+
+def documented_relation(source: View, target: View) -> str:
+    can_meet = not (
+        versions.bus_incompatibility(source, target) or versions.bus_incompatibility(target, source)
+    )
+    if versions.can_replicate(source, target):
+        return "yes" if can_meet else "copy"
+    return "copy" if versions.readable_if_relaxed(versions.rdb_format_of(source), target) else "no"
+
+
+def test_the_manual_says_yes_only_for_versions_that_can_share_a_cluster() -> None:
+    names = [f"redis {version}.7" for version in ("6.2", "7.0", "7.4", "8.2", "8.6")]
+    views = [running(name) for name in (*names, "valkey 8.1.1", "valkey 9.1.2")]
+    table = PAGES["servers"].partition("| from |")[2].partition("\n\n")[0]
+    expected = [documented_relation(source, target) for source, target in product(views, views)]
+    assert re.findall(r"\| (yes|no|copy)", table) == expected
 
 
 def test_versions_replicate_and_move_slots_as_measured_on_real_servers() -> None:

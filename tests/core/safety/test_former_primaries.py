@@ -44,7 +44,7 @@ def test_the_ordinary_advice_is_short_and_covers_a_machine_that_is_gone() -> Non
     world = failed_over()
     problem = advice(world)["a"]
     assert problem.advice == (
-        "1. start a with its data, and skip the remaining steps: it will resync. Copy its files first if "
+        "1. start a with its data, and skip the remaining steps. Copy its files first if "
         "unreplicated writes matter. If it exits, check its log\n"
         "2. if it is gone, replace its address everywhere with an empty server's, "
         f"""add 'retire: ["{world["a"].id}"]' to the topology, then run '{REBALANCE}'"""
@@ -62,7 +62,7 @@ def test_a_machine_with_a_primary_and_another_shards_replica_gets_one_advice() -
 
 def test_a_former_primary_that_does_not_answer_may_only_be_cut_off() -> None:
     problem = advice(failed_over(), why=node_problem("connect-timeout", "a did not answer."))["a"]
-    assert problem.advice.startswith("1. start a with its data, or repair the network to it, and stop")
+    assert problem.advice.startswith("1. start a with its data, or repair the network to it, and skip")
     assert "nodes.conf" not in problem.advice
 
 
