@@ -43,8 +43,13 @@ def plain_text(markdown: str, page: str) -> str:
     text = re.sub(_BREAK_WITHIN_PARAGRAPH, " ", markdown)
     text = re.sub(_LINK, lambda link: _link_text(link, page), text)
     text = re.sub(_BOLD, r"\1", text)
-    text = re.sub(_INLINE_CODE, r"'\1'", text)
+    text = re.sub(_INLINE_CODE, _quoted, text)
     return re.sub(_ESCAPED, r"\1", text)
+
+
+def _quoted(inline_code: re.Match[str]) -> str:
+    code = inline_code[1]
+    return f'"{code}"' if "'" in code else f"'{code}'"
 
 
 def _link_text(link: re.Match[str], page: str) -> str:
@@ -52,8 +57,6 @@ def _link_text(link: re.Match[str], page: str) -> str:
     target = _link_target(link["path"] or f"{page}.md", link["anchor"])
     if label.endswith(".md"):
         return target
-    if label == f"`{link['anchor']}`":  # a problem code
-        label = link["anchor"]
     return f"{label} ({target})"
 
 

@@ -35,6 +35,7 @@ _UNLIMITED_WIDTH = 10**9
 _COLUMN_GAP = 2
 # Quoted text is meant to be typed, so it must not wrap.
 _QUOTED_TEXT = re.compile(r"(?<!\w)'[^']+'(?!\w)")
+_DOUBLE_QUOTED_TEXT = r'(?<!\w)"[^"]+"(?!\w)'
 # During wrapping, this character replaces the spaces in text that must stay on one line.
 _NO_BREAK_SPACE = "\ue000"
 _COMMAND_NAME = r"(?:clusterboot|\w+-cli|chmod|[A-Z]{3,})"
@@ -112,7 +113,7 @@ def confirm(console: Console, question: str) -> bool:
 
 def wrap_outside_quotes(text: str, width: int, hang: int) -> list[str]:
     """Return the lines of a paragraph. Quoted text is never broken, so that it can be pasted."""
-    quoted = f"{_COMMAND_IN_QUOTES}|{_QUOTED_TEXT.pattern}"
+    quoted = f"{_DOUBLE_QUOTED_TEXT}|{_COMMAND_IN_QUOTES}|{_QUOTED_TEXT.pattern}"
     protected = re.sub(quoted, lambda match: match[0].replace(" ", _NO_BREAK_SPACE), text)
     lines = textwrap.wrap(
         protected, width, subsequent_indent=" " * hang, break_on_hyphens=False, break_long_words=False

@@ -483,7 +483,7 @@ def test_a_code_is_explained_with_the_entry_of_the_docs() -> None:
     assert all(word in clusterboot("explain", "auth-required").out for word in beyond_the_hint)
     listed = clusterboot("explain").out
     [explained] = clusterboot("explain", "keys-unserved", "-o", "json").json()["entries"]
-    assert "(values-kept ('clusterboot explain values-kept'))" in explained["text"]
+    assert "('values-kept' ('clusterboot explain values-kept'))" in explained["text"]
     entries = explanations.read_entries()
     assert {entry.code for entry in entries} - {"topology-…"} == {code for code, _, _ in ENTRIES}
     for entry in entries:

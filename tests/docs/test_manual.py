@@ -61,6 +61,10 @@ def test_a_section_has_its_subsections_and_nothing_else():
     assert "Switch a running cluster" not in shown("security/renew-the-certificates")
 
 
+def test_quotes_in_a_command_are_told_from_those_around_it():
+    assert "\"'clusterboot[embedded] @ git+URL'\"" in shown("install")
+
+
 def test_each_cell_of_a_table_has_its_title():
     assert "- Status: 1\n  Meaning: Internal error" in shown("commands/exit-status")
 
@@ -85,7 +89,7 @@ def test_json_has_the_markdown():
     ("typed", "advice"),
     [
         ("worsthour", "did you mean 'worst-hour'?"),
-        ("resize/add-node", "did you mean 'resize/add-nodes'?"),
+        ("resize/add-node", "run 'clusterboot explain resize'"),
         ("roll", "run 'clusterboot roll --help'"),
         ("../README.md", "unknown code or page"),
     ],

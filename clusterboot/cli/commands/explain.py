@@ -72,6 +72,9 @@ def _unknown_name_error(name: str) -> UsageError:
     hint = "run 'clusterboot explain' to list all codes and pages"
     if name in COMMANDS:
         return usage_error(f"'{name}' is a command.", f"run 'clusterboot {name} --help', or {hint}")
+    page, _, _ = manual.topic_name(name).partition("/")
+    if page in manual.read_topics():
+        return usage_error(f"the page '{page}' has no such section.", f"run 'clusterboot explain {page}'")
     codes = [entry.code for entry in explanations.read_entries()]
     similar = get_close_matches(name, [*codes, *manual.read_topics()], n=1)
     ending = f"; did you mean '{similar[0]}'?" if similar else "."
