@@ -749,3 +749,13 @@ async def test_tasks_that_exceed_the_time_are_cancelled_once() -> None:
     began = now()
     await finish_tasks([asyncio.ensure_future(work())], 0.5)
     assert now() - began == 1.5
+
+
+async def test_an_unknown_value_is_kept_with_a_warning_if_the_run_needs_that_setting() -> None:
+    fleet = Fleet("a")
+    fleet.nodes["a"].config |= {NO_FAILOVER: "sometimes", ALLOW_MIGRATION: "rarely"}
+    boost, _ = await new_boost(fleet)
+    await boost.borrow("a", migration=True)
+    [warning] = boost.warnings
+    assert f"{ALLOW_MIGRATION} on a: clusterboot does not know the value rarely" in warning.message
+    assert fleet.nodes["a"].config[ALLOW_MIGRATION] == "rarely"

@@ -512,3 +512,18 @@ def test_the_promotion_of_a_barred_replica_names_the_node_and_the_setting() -> N
     warning = leftover_settings.barred_promotion_warning("d")
     assert (warning.code, warning.node) == ("barred-promoted", "d")
     assert warning.message.startswith("d is promoted despite cluster-replica-no-failover yes")
+
+
+@pytest.mark.parametrize(
+    ("config", "offset", "stands"),
+    [
+        ({}, "0", True),
+        ({NO_FAILOVER: "no"}, "0", True),
+        ({NO_FAILOVER: "yes"}, "1", False),
+        ({NO_FAILOVER: "if-empty"}, "0", False),
+        ({NO_FAILOVER: "if-empty"}, "1", True),
+    ],
+)
+def test_a_replica_stands_for_election_unless_its_setting_bars_it(config, offset, stands) -> None:
+    replica = View("a", "10.0.0.1", (PEER,), {"slave_repl_offset": offset}, config=config)
+    assert leftover_settings.stands_for_election(replica) is stands

@@ -21,7 +21,7 @@ from clusterboot.core.safety.preflight import node_warnings
 from clusterboot.errors import Exit, Kind, Lasting
 from clusterboot.topology import Topology
 from tests.core.plan.samples import described, zoned
-from tests.docs.pages import PAGES
+from tests.harness.cli import ROOT
 from tests.models.world import examples, node
 
 
@@ -65,7 +65,8 @@ def documented_relation(source: View, target: View) -> str:
 def test_the_manual_says_yes_only_for_versions_that_can_share_a_cluster() -> None:
     names = [f"redis {version}.7" for version in ("6.2", "7.0", "7.4", "8.2", "8.6")]
     views = [running(name) for name in (*names, "valkey 8.1.1", "valkey 9.1.2")]
-    table = PAGES["servers"].partition("| from |")[2].partition("\n\n")[0]
+    page = (ROOT / "docs/servers.md").read_text()
+    table = page.partition("| from |")[2].partition("\n\n")[0]
     expected = [documented_relation(source, target) for source, target in product(views, views)]
     assert re.findall(r"\| (yes|no|copy)", table) == expected
 
