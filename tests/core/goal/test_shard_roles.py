@@ -2,15 +2,29 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 from hypothesis import assume, given
 from hypothesis import strategies as st
 
 from clusterboot.base.slots import ALL_SLOTS, Slots, split_by_weight
+from clusterboot.core.goal.adopt import adopt_cluster
 from clusterboot.core.plan.placement import place_nodes
 from clusterboot.core.plan.steps import Failover, Replicate
 from clusterboot.topology import load
-from tests.core.goal.live_clusters import add, assess, file, kinds, listed, live, moved, retire_entry, running
+from tests.core.goal.live_clusters import (
+    add,
+    assess,
+    file,
+    kinds,
+    listed,
+    live,
+    look,
+    moved,
+    retire_entry,
+    running,
+)
 from tests.core.goal.test_forecast import check, predict, run_rebalance
 from tests.core.plan.samples import described
 from tests.harness.problem_cases import codes_of
@@ -113,6 +127,16 @@ def test_a_named_shard_moves_to_new_nodes_without_moving_slots():
     assert (world["a"].slots, world["b"].primary) == (Slots.parse("5461-10922"), "a")
 
 
+def test_a_replica_that_its_primary_needs_for_writes_does_not_take_over_another_shard():
+    world = running(3, 2)
+    successor = {"shard": "p2", "role": "primary"}
+    top = named(world, leave="p2 p2-1 p2-2", p1_1=successor, p3_2={"shard": "p1"})._replace(replicas=0)
+    extended, views, leaving = look(world, top)
+    views["p1"] = replace(views["p1"], config={"min-replicas-to-write": "2"})
+    adopted = adopt_cluster(extended, views, leaving.leavers, rebalance=True)
+    assert codes_of(adopted.refusals) == ["writes-would-stop"]
+
+
 def test_a_replica_gets_a_shard_of_its_own_only_with_more_primaries():
     world = running(3, 1)
     keys = {name.replace("-", "_"): {"shard": name[:2]} for name in world.servers}
@@ -120,6 +144,7 @@ def test_a_replica_gets_a_shard_of_its_own_only_with_more_primaries():
     [refusal] = assess(world, top)[0].refusals
     assert refusal.message.startswith("p1-1 has a shard of its own in the topology, but is a replica of p1.")
     assert refusal.hint.startswith("set 'primaries: 4' in the topology")
+    assert refusal.hint.endswith("or change its 'shard' in the topology")
     assert kinds(live(world, top._replace(primaries=4))) == ["detach", "slots-move"]
 
 

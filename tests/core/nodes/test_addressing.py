@@ -197,3 +197,37 @@ def test_other_problems_are_not_reported_as_shared_addresses() -> None:
     nodes = [node(name, host="192.0.2.1", announce=Announce(ip)) for name, ip in places]
     problems = node_refusals(topology(*nodes), views_of("192.0.2.1 | 192.0.2.1"))
     assert {problem.code for problem in problems} == {"announce-contradiction"}
+
+
+LONGEST_NAME = "n" * 45
+
+
+@pytest.mark.parametrize(
+    ("announced", "listed", "is_member", "is_refused"),
+    [
+        (LONGEST_NAME, "", False, False),
+        (f"{LONGEST_NAME}x", f"{LONGEST_NAME}x", False, False),
+        (f"{LONGEST_NAME}x", LONGEST_NAME, True, True),
+        (f"{LONGEST_NAME}.svc", LONGEST_NAME, False, True),
+        (f"{LONGEST_NAME}.svc", LONGEST_NAME, True, False),
+    ],
+)
+def test_a_cut_name_is_refused_unless_a_cluster_works_with_it(
+    announced, listed, is_member, is_refused
+) -> None:
+    top = topology("a", "b")
+    world = fresh(top)
+    if is_member:
+        world.join("a", "b")
+    views = world.views()
+    peers = tuple(peer._replace(ip=listed) if peer is views["a"].me else peer for peer in views["a"].peers)
+    view = replace(views["a"], peers=peers)
+    views["a"] = configured(view, cluster_announce_ip=announced)
+    problems = list(unusable_announcements(top, views))
+    assert len(problems) == is_refused
+    for problem in problems:
+        assert (problem.code, problem.node) == ("announce-unusable", "a")
+        assert problem.message.endswith(f"as in {LONGEST_NAME}.")
+        assert problem.commands == (
+            "clusterboot call TOPOLOGY --node a -- CONFIG SET cluster-announce-ip ''",
+        )

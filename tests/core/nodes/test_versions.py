@@ -356,3 +356,17 @@ def test_a_relaxed_check_only_lets_valkey_9_read_the_formats_of_redis(
     sent: int, reader: str, readable: bool
 ) -> None:
     assert versions.readable_if_relaxed(sent, View("a", "", (), {"valkey_version": reader})) == readable
+
+
+@pytest.mark.parametrize(
+    ("reader", "formats"),
+    [
+        ("redis 7.0.15", [10]),
+        ("valkey 9.1.2", [10, 80]),
+        ("redis 8.12.0", [10, 12, 30]),
+        ("valkey 9.2.0", [10, 80, 90]),
+    ],
+)
+def test_only_an_untested_server_may_try_newer_files_of_its_own_kind(reader, formats) -> None:
+    view = running(reader)
+    assert [written for written in (10, 12, 30, 80, 90) if versions.may_load_file(written, view)] == formats

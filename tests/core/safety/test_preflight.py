@@ -145,7 +145,10 @@ def test_nodes_with_the_id_or_the_process_of_a(name: str, ids: str, processes: d
         world[node_name].id = world["a"].id
     for node_name, run_id in processes.items():
         world[node_name].info["run_id"] = run_id
-    assert shown(node_refusals(top, world.views())) == sections("preflight.txt")[name]
+    problems = node_refusals(top, world.views())
+    assert shown(problems) == sections("preflight.txt")[name]
+    for problem in problems:
+        assert (problem.kind is Kind.LISTED_TWICE) == (problem.code == "same-server")
 
 
 def test_servers_of_different_kinds_and_versions() -> None:
