@@ -112,6 +112,8 @@ def _save(console: Console, name: str) -> None:
         svg = console.export_svg(title="clusterboot", theme=colors, clear=False, unique_id=name)
         # The white frame that rich draws is invisible on a light page.
         svg = svg.replace("rgba(255,255,255,0.35)", "rgba(128,128,128,0.6)")
+        # Some viewers would drop the spaces that align the columns.
+        svg = svg.replace("<svg ", '<svg xml:space="preserve" ')
         (_ROOT / f"docs/pictures/{name}-{theme}.svg").write_text(svg)
 
 
