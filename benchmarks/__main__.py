@@ -34,6 +34,7 @@ from benchmarks import (
     production,
     restoring,
     run,
+    spread,
     startup,
 )
 from benchmarks.targets import Target
@@ -188,6 +189,11 @@ class Part(NamedTuple):
 
 PARTS = {
     "forming": Part("Time to Ready", forming, _form),
+    "spread": Part(
+        f"Time to Ready with {spread.NODES} nodes",
+        spread,
+        lambda given: spread.measure(_kinds(given, ("redis70",))),
+    ),
     "phases": Part("Where the time of 'up' goes, in seconds", phases, _phase),
     "joining": Part("Joining a serving cluster, from the first MEET on", joining, _join),
     "moving": Part("Moving slots", moving, _move),
