@@ -134,6 +134,15 @@ def test_the_times_to_form_a_cluster_are_those_of_the_benchmark() -> None:
         assert f"| {size} | {' | '.join(others)} |" in PAGES["compare"]
 
 
+def test_the_spread_is_that_of_the_benchmark() -> None:
+    [row] = json.loads((ROOT / "benchmarks/results/spread.json").read_text())["spread"]
+    seconds = [run["ready"] for run in row["runs"]]
+    assert (
+        f"{min(seconds):.1f} to {max(seconds):.1f} s, with a median of {row['ready']:.1f} s"
+        in PAGES["compare"]
+    )
+
+
 def test_the_times_to_move_slots_are_those_of_the_benchmark() -> None:
     rows = json.loads((ROOT / "benchmarks/results/moving.json").read_text())["moving"]
     for row in (row for row in rows if (row["server"], row["replicas"]) == ("redis86", 0)):
