@@ -38,6 +38,11 @@ TRUSTED = {
 }
 # These values are safe too, but come by a way that the test cannot follow.
 REVIEWED = {
+    "cli/commands/explain.py: {name}": "one of clusterboot's commands",
+    "cli/commands/explain.py: {page}": "a page of the manual",
+    "render/markdown.py: {page}": "from a link in the manual",
+    "render/markdown.py: {anchor}": "from a link in the manual",
+    "render/markdown.py: {topic}": "from a link in the manual",
     "base/command_lines.py: {command}": "checked at each call",
     "base/command_lines.py: command": "the commands for `call_lines` are checked where they are built",
     "cli/commands/roll.py: {_format_time(time.time())}": "the current time",
