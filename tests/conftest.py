@@ -7,8 +7,8 @@ another kind of server are left out (tests/harness/turns.py).
 
 from __future__ import annotations
 
-import asyncio
 import gc
+import inspect
 import os
 import re
 import shutil
@@ -166,7 +166,7 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
 @pytest.hookimpl(tryfirst=True)
 def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
     """Run a test that is a coroutine on an event loop with a virtual clock."""
-    if not asyncio.iscoroutinefunction(pyfuncitem.obj):
+    if not inspect.iscoroutinefunction(pyfuncitem.obj):
         return None
     names = pyfuncitem._fixtureinfo.argnames
     virtual_clock.run(pyfuncitem.obj(**{name: pyfuncitem.funcargs[name] for name in names}))

@@ -86,8 +86,7 @@ class ConvertingCommand(TyperCommand):
         # The group and the command share `meta`, so the command also sees the options before its name.
         ctx.meta.update(given)
         ctx._opt_prefixes.add("-")  # shell completion recognizes options by this prefix
-        global_kinds = get_type_hints(ctx.find_root().command.callback)
-        kinds = global_kinds | get_type_hints(self.callback)
+        kinds = _parameter_types(ctx.find_root().command) | _parameter_types(self)
         params = ctx.command.get_params(ctx)
         eager_params = [param for param in params if param.is_eager]  # --help and --version
         other_params = [param for param in params if not param.is_eager]
@@ -108,6 +107,13 @@ class ConvertingCommand(TyperCommand):
                     label = _error_label(param, source)
                     raise typer.BadParameter(str(error), param_hint=label) from error
         return left_over
+
+
+def _parameter_types(command: Any) -> dict[str, Any]:
+    """Return the type of each parameter of `command`, by name."""
+    # typer wraps the callback. Since Python 3.14, a wrapper does not inherit annotations that were assigned,
+    # as those in `_typer_callback` are.
+    return get_type_hints(inspect.unwrap(command.callback))
 
 
 def _error_label(param: Any, source: Any) -> str:
