@@ -137,6 +137,14 @@ class BusView:
         """Return whether any other node sees `node`."""
         return bool(self._seen_by_any & self._bit[node])
 
+    def unreached_nodes(self) -> list[str]:
+        """Return the nodes that no other node sees.
+
+        Such a node may have no gap that leads to it. For example, no node dials the hub of a star until one
+        of the hub's MEETs has arrived. Advice must cover these nodes too, or the next run fails on them.
+        """
+        return [name for name in self.names if not self.is_seen(name)]
+
     def one_sided_pairs(self) -> list[tuple[str, str]]:
         """Return the (node, peer) pairs where the peer sees the node, but the node does not list the peer.
 
@@ -175,6 +183,13 @@ class BusView:
             address = Endpoint(host=self.bus_endpoint(name).host, port=self.views[name].me.port)
             nodes.setdefault(address, []).append(name)
         return nodes
+
+    @cached_property
+    def ports(self) -> list[int]:
+        """The bus ports of all nodes, and any others that nodes fail to reach, in ascending order."""
+        expected = {self.bus_endpoint(name).port for name in self.names}
+        dialed = {gap.address.port for gap in self.gaps.values()}
+        return sorted(expected | dialed)
 
     def _lists_peer(self, node: str, peer: str) -> bool:
         return bool(self._lists[node] & self._bit[peer])

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Sequence
 from clusterboot.base.command_lines import config_set_lines
 from clusterboot.base.wording import inflect, join_few, with_verb
 from clusterboot.core.diagnosis.bus import BusView, Evidence, Gap, bus_problem, peers_of, ports_of
-from clusterboot.core.diagnosis.gap_problems import cannot_reach_phrase, uses_tls
+from clusterboot.core.diagnosis.gap_problems import cannot_reach_phrase, open_ports_step, uses_tls
 from clusterboot.errors import Lasting, Problem, Remedy
 
 _CERT_FILE = "tls-cert-file"
@@ -78,7 +78,7 @@ def distrust_problem(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> P
         "machine can connect. Either a node rejects a certificate, or a firewall is between the nodes."
     )
     remedy = _trust_remedy(evidence)
-    firewall = f"If the certificates are fine, open TCP port {ports} between the nodes"
+    firewall = f"If the certificates are fine, {open_ports_step(bus)}"
     remedy["server_steps"] = f"{remedy['server_steps']}. {firewall}"
     # The problem is about the node that cannot be reached, which is the gap's peer.
     return bus_problem("bus-unreachable", message, node=gaps[0].peer, peer=gaps[0].node, **remedy)

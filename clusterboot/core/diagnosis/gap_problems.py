@@ -11,7 +11,15 @@ from collections.abc import Sequence
 
 from clusterboot.base.addresses import BUS_OFFSET, Endpoint, is_loopback_address
 from clusterboot.base.command_lines import UP, config_set_lines
-from clusterboot.base.wording import count_of, inflect, it_or_them, join_few, join_words, with_verb
+from clusterboot.base.wording import (
+    MAX_NAMES_SHOWN,
+    count_of,
+    inflect,
+    it_or_them,
+    join_few,
+    join_words,
+    with_verb,
+)
 from clusterboot.core.diagnosis.bus import (
     BusView,
     Evidence,
@@ -20,12 +28,26 @@ from clusterboot.core.diagnosis.bus import (
     bus_problem,
     nodes_of,
     peers_of,
-    ports_of,
 )
 from clusterboot.core.nodes.addressing import ANNOUNCE_IP
-from clusterboot.errors import Lasting, Problem
+from clusterboot.errors import Lasting, Problem, Remedy
 
 _CLEAREST_FIRST: tuple[GapKind, ...] = ("handshake", "noaddr", "fail", "fail?", "down", "one-sided", "met")
+
+
+def open_ports_step(bus: BusView) -> str:
+    """Return the advice for any blocked link. It covers all nodes, because one block may hide another."""
+    if len(bus.ports) == 1:
+        ports = f"port (TCP {bus.ports[0]})"
+    elif len(bus.ports) <= MAX_NAMES_SHOWN:
+        ports = f"ports (TCP {join_words([str(port) for port in bus.ports])})"
+    else:
+        ports = f"ports (TCP {bus.ports[0]} to {bus.ports[-1]})"
+    return f"open the bus {ports} between all nodes, in both directions"
+
+
+def _firewall_hint(bus: BusView, evidence: Evidence) -> str:
+    return f"{open_ports_step(bus)}; {evidence.rerun}"
 
 
 def unreachable_problem(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Problem:
@@ -49,11 +71,11 @@ def unreachable_problem(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -
         f"{cannot_reach_phrase(bus, gaps)} {join_few(peers)} on {ports} {_join_addresses(gaps)}"
         f"{_bus_port_note(bus, gaps)}: {symptom}{probe_note(gaps, evidence)}."
     )
-    hint = f"open TCP port {_join_ports(gaps)} on {join_words(peers)} to the other nodes; {evidence.rerun}"
+    hint = _firewall_hint(bus, evidence)
     return bus_problem("bus-unreachable", message, node=peers[0], peer=only_dialer, hint=hint)
 
 
-def both_ways_problem(first: Gap, second: Gap, evidence: Evidence) -> Problem:
+def both_ways_problem(bus: BusView, first: Gap, second: Gap, evidence: Evidence) -> Problem:
     """Return the problem for two nodes that cannot reach each other."""
     # Reverse the gaps, so that the addresses are in the same order as the names in the message. A gap holds
     # the address of its peer, so `second` holds the address of `first.node`.
@@ -62,11 +84,13 @@ def both_ways_problem(first: Gap, second: Gap, evidence: Evidence) -> Problem:
     symptom = ", and ".join(symptom_text([gap], evidence, peer=gap.peer) for gap in (first, second))
     symptom += probe_note(gaps, evidence)
     message = f"{both} cannot reach each other on their bus ports {_join_addresses(gaps)}: {symptom}."
-    hint = f"open TCP port {_join_ports(gaps)} between {both} in both directions; {evidence.rerun}"
+    hint = _firewall_hint(bus, evidence)
     return bus_problem("bus-unreachable", message, node=first.node, peer=second.node, hint=hint)
 
 
-def cut_off_problem(isolated: Sequence[str], gaps: Sequence[Gap], evidence: Evidence) -> Problem:
+def cut_off_problem(
+    bus: BusView, isolated: Sequence[str], gaps: Sequence[Gap], evidence: Evidence
+) -> Problem:
     """Return the problem for the nodes in `isolated`, which are cut off in both directions.
 
     `gaps` are the gaps from the other nodes to the isolated nodes.
@@ -77,20 +101,17 @@ def cut_off_problem(isolated: Sequence[str], gaps: Sequence[Gap], evidence: Evid
         f"directions: {symptom_text(gaps, evidence)}, and {names} {inflect('sees', isolated)} no other node"
         f"{probe_note(gaps, evidence)}."
     )
-    advice = f"open TCP port {_join_ports(gaps)} between {join_words(isolated)} and the other nodes"
-    hint = f"{advice} in both directions; {evidence.rerun}"
-    return bus_problem("bus-cut-off", message, isolated[0], hint=hint)
+    return bus_problem("bus-cut-off", message, isolated[0], hint=_firewall_hint(bus, evidence))
 
 
-def outgoing_blocked_problem(name: str, gaps: Sequence[Gap], evidence: Evidence) -> Problem:
+def outgoing_blocked_problem(bus: BusView, name: str, gaps: Sequence[Gap], evidence: Evidence) -> Problem:
     """Return the problem for a node that cannot reach any peer, although those peers are reachable."""
     symptom = f"{symptom_text(gaps, evidence)}{probe_note(gaps, evidence)}"
     message = f"{name} cannot reach any other node on the cluster bus at {_join_addresses(gaps)}: {symptom}."
-    hint = f"allow {name} to connect to TCP port {_join_ports(gaps)} on the other nodes; {evidence.rerun}"
-    return bus_problem("bus-outgoing-blocked", message, name, hint=hint)
+    return bus_problem("bus-outgoing-blocked", message, name, hint=_firewall_hint(bus, evidence))
 
 
-def split_problem(groups: Sequence[Sequence[str]], evidence: Evidence) -> Problem:
+def split_problem(bus: BusView, groups: Sequence[Sequence[str]], evidence: Evidence) -> Problem:
     """Return the problem for groups whose nodes see each other but cannot reach the other groups."""
     parts = "; ".join(f"{join_few(group)} see each other" for group in groups)
     message = (
@@ -99,28 +120,28 @@ def split_problem(groups: Sequence[Sequence[str]], evidence: Evidence) -> Proble
     )
     first = groups[0][0]
     second = groups[1][0]
-    hint = f"open the bus ports between {first} and {second} in both directions; {evidence.rerun}"
-    return bus_problem("bus-split", message, node=first, peer=second, hint=hint)
+    return bus_problem("bus-split", message, node=first, peer=second, hint=_firewall_hint(bus, evidence))
 
 
-def more_gaps_problem(gaps: Sequence[Gap], evidence: Evidence) -> Problem:
+def more_gaps_problem(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Problem:
     """Return one problem for gaps that are too numerous to report individually."""
     pairs = [f"{gap.node} to {gap.peer} ({gap.address})" for gap in gaps]
     more = count_of(len(gaps), "more connection")
     message = f"{more} between nodes {inflect('is', gaps)} blocked on the cluster bus: {join_few(pairs)}."
-    hint = f"open the bus ports between all nodes in both directions; {evidence.rerun}"
+    hint = _firewall_hint(bus, evidence)
     # The problem is about the node that cannot be reached, which is the gap's peer.
     return bus_problem("bus-unreachable", message, node=gaps[0].peer, peer=gaps[0].node, hint=hint)
 
 
 def announced_address_problem(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Problem:
-    """Return the problem for a node that does not answer at its announced address, as happens with NAT."""
-    name = gaps[0].peer
-    address = gaps[0].address
+    """Return the problem for nodes that do not answer at their announced addresses, as happens with NAT."""
+    name, *other_peers = peers_of(gaps)
+    example = [gap for gap in gaps if gap.peer == name]
+    address = example[0].address
     view = bus.views[name]
     node = bus.nodes[name]
     # Omit the usual guess at the cause (`guess=False`), because this problem blames the address instead.
-    symptom = symptom_text(gaps, evidence) + probe_note([gaps[0]], evidence, guess=False)
+    symptom = symptom_text(example, evidence) + probe_note(example[:1], evidence, guess=False)
     may_announce_ip = view.config.get(ANNOUNCE_IP) != ""  # also true if CONFIG is refused
     if node.announce and node.announce.host == address.host:
         origin = "announced in the topology"
@@ -129,25 +150,41 @@ def announced_address_problem(bus: BusView, gaps: Sequence[Gap], evidence: Evide
     else:
         origin = "that the other nodes have for it"
     message = (
-        f"{cannot_reach_phrase(bus, gaps)} {name} at {address}, the address {origin}, although clusterboot "
-        f"reached it at {Endpoint(view.ip, node.port)}: {symptom}."
+        f"{cannot_reach_phrase(bus, example)} {name} at {address}, the address {origin}, although "
+        f"clusterboot reached it at {Endpoint(view.ip, node.port)}: {symptom}."
     )
-    advice = f"set cluster-announce-ip (and -port, -bus-port) on {name} to an address its peers can reach"
-    hint = f"{advice}, and set 'announce' in the topology to match; {evidence.rerun}"
-    commands: tuple[str, ...] = ()
-    announced_only_in_config = view.config.get(ANNOUNCE_IP) == address.host and node.announce is None
+    if other_peers:
+        message += f" The same goes for {join_few(other_peers)}."
+    problem = bus_problem("announced-unreachable", message, name, **_announce_remedy(bus, gaps, evidence))
+    return problem.with_remarks(f"if {address.host} is correct, instead {open_ports_step(bus)}")
+
+
+def _announce_remedy(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Remedy:
+    """Return the remedy for the peers of `gaps`, and for unreached nodes that also announce another host."""
+    expected = {name: bus.bus_endpoint(name).host for name in bus.unreached_nodes()}
+    suspect_hosts = {name: host for name, host in expected.items() if host != bus.views[name].ip}
+    suspect_hosts |= {gap.peer: gap.address.host for gap in gaps}
+    names = [name for name in bus.names if name in suspect_hosts]
+    who = "each node" if names == bus.names else join_words(names)
+    if all(_can_announce_reached_ip(bus, name, suspect_hosts[name]) for name in names):
+        advice = f"make {who} announce the address that clusterboot used, also in the config file"
+        commands = config_set_lines({name: {ANNOUNCE_IP: bus.views[name].ip} for name in names})
+        return {"hint": f"{advice}; {evidence.rerun}", "commands": commands}
+    advice = f"set {ANNOUNCE_IP} (and -port, -bus-port) on {who} to an address that all nodes can reach"
+    return {"hint": f"{advice}, and set 'announce' in the topology to match; {evidence.rerun}"}
+
+
+def _can_announce_reached_ip(bus: BusView, name: str, wrong_host: str) -> bool:
+    """Whether it is enough for a node to announce the IP at which clusterboot reached it."""
+    view = bus.views[name]
+    node = bus.nodes[name]
+    announced_only_in_config = view.config.get(ANNOUNCE_IP) == wrong_host and node.announce is None
     # Advise announcing a loopback address only if the other nodes use loopback addresses too. Nodes in
     # containers do not.
     others = (other for other in bus.views.values() if other is not view)
     others_use_loopback = all(is_loopback_address(other.me.ip or other.ip) for other in others)
     peers_can_use_ip = others_use_loopback or not is_loopback_address(view.ip)
-    if announced_only_in_config and view.me.port == node.port and peers_can_use_ip:
-        hint = (
-            f"make {name} announce {view.ip}, both at runtime and in its config file; {evidence.rerun}. If "
-            f"{address.host} is correct, open TCP port {address.port} there instead"
-        )
-        commands = config_set_lines({name: {ANNOUNCE_IP: view.ip}})
-    return bus_problem("announced-unreachable", message, name, hint=hint, commands=commands)
+    return announced_only_in_config and view.me.port == node.port and peers_can_use_ip
 
 
 def is_former_address(bus: BusView, gap: Gap) -> bool:
@@ -318,8 +355,9 @@ def probe_note(gaps: Sequence[Gap], evidence: Evidence, *, guess: bool = True) -
             result = f"{port} {inflect('does', addresses)} not answer either"
             likely = "a firewall is dropping packets"
         case "unreachable":
-            result = f"there is no route to {port} either"
-            likely = "the address is wrong or a route is missing"
+            # The host has answered on its client port, so the error does not come from a missing route.
+            result = f"{port} cannot be reached either"
+            likely = "a firewall is rejecting connections"
         case None:
             return ""
     if guess:
@@ -329,10 +367,6 @@ def probe_note(gaps: Sequence[Gap], evidence: Evidence, *, guess: bool = True) -
 
 def _join_addresses(gaps: Sequence[Gap]) -> str:
     return join_few([str(address) for address in _addresses(gaps)])
-
-
-def _join_ports(gaps: Sequence[Gap]) -> str:
-    return join_words(ports_of(gaps))
 
 
 def _addresses(gaps: Sequence[Gap]) -> list[Endpoint]:

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Sequence
 
 from clusterboot.core.diagnosis import bus_tls, certificates, gap_problems, wrong_address
-from clusterboot.core.diagnosis.bus import BusView, Evidence, Gap, gaps_by_peer
+from clusterboot.core.diagnosis.bus import BusView, Evidence, Gap, gaps_by_peer, peers_of
 from clusterboot.core.nodes.ports import bus_has_tls
 from clusterboot.core.nodes.views import group_pairs
 from clusterboot.errors import Problem
@@ -80,9 +80,12 @@ def _untrusted_certificate(bus: BusView, gaps: Sequence[Gap], evidence: Evidence
 
 
 def _wrong_bus_port(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Iterator[Explanation]:
+    wrong: list[Gap] = []
     for group in gaps_by_peer(gaps).values():
         if wrong_address.has_wrong_bus_port(bus, group, evidence):
-            yield wrong_address.wrong_bus_port_problem(bus, group, evidence), group
+            wrong += group
+    if wrong:
+        yield wrong_address.wrong_bus_port_problem(bus, wrong, evidence), wrong
 
 
 def _mapped_ports(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Iterator[Explanation]:
@@ -111,11 +114,15 @@ def _former_address(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> It
 
 
 def _announced_address(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Iterator[Explanation]:
+    elsewhere: list[Gap] = []
     for name, group in gaps_by_peer(gaps).items():
         is_dialed_at_other_host = all(gap.address.host != bus.views[name].ip for gap in group)
         if is_dialed_at_other_host:
-            explained = [gap for gap in gaps if name in (gap.node, gap.peer)]
-            yield gap_problems.announced_address_problem(bus, group, evidence), explained
+            elsewhere += group
+    if elsewhere:
+        peers = set(peers_of(elsewhere))
+        explained = [gap for gap in gaps if gap.node in peers or gap.peer in peers]
+        yield gap_problems.announced_address_problem(bus, elsewhere, evidence), explained
 
 
 def _network_split(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Iterator[Explanation]:
@@ -130,7 +137,7 @@ def _network_split(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Ite
     directions = {(group_number[gap.node], group_number[gap.peer]) for gap in across}
     blocked_both_ways = all((there, here) in directions for here, there in directions)
     if across and blocked_both_ways:
-        yield gap_problems.split_problem(groups, evidence), across
+        yield gap_problems.split_problem(bus, groups, evidence), across
 
 
 def _cut_off_nodes(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Iterator[Explanation]:
@@ -153,7 +160,7 @@ def _cut_off_nodes(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Ite
         explained = [gap for gap in gaps if gap.node in names or gap.peer in names]
         incoming = [gap for gap in explained if gap.peer in names]
         if incoming:  # otherwise nothing shows that this direction is blocked too
-            yield gap_problems.cut_off_problem(names, incoming, evidence), explained
+            yield gap_problems.cut_off_problem(bus, names, incoming, evidence), explained
 
 
 def _outgoing_blocked(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Iterator[Explanation]:
@@ -165,7 +172,7 @@ def _outgoing_blocked(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> 
         )
         misses_several_peers = len(group) > 1
         if misses_several_peers and peers_are_up and not bus.peers_seen_by(name):
-            yield gap_problems.outgoing_blocked_problem(name, group, evidence), group
+            yield gap_problems.outgoing_blocked_problem(bus, name, group, evidence), group
 
 
 def _blocked_both_ways(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Iterator[Explanation]:
@@ -175,7 +182,8 @@ def _blocked_both_ways(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) ->
         if reverse is not None and not gap_problems.is_handshake_stuck([gap, reverse], evidence):
             del gap_by_pair[gap.node, gap.peer]  # so that `reverse` does not report the same pair again
             # The gaps are sorted by peer, so the node of `reverse` comes first in the topology.
-            yield gap_problems.both_ways_problem(first=reverse, second=gap, evidence=evidence), [gap, reverse]
+            problem = gap_problems.both_ways_problem(bus, first=reverse, second=gap, evidence=evidence)
+            yield problem, [gap, reverse]
 
 
 def _ambiguous_gaps(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Iterator[Explanation]:
@@ -206,7 +214,7 @@ def _unreachable_peers(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) ->
     for group in groups[MAX_PER_KIND:]:
         more += group
     if more:
-        yield gap_problems.more_gaps_problem(more, evidence), more
+        yield gap_problems.more_gaps_problem(bus, more, evidence), more
 
 
 _RULES: tuple[Rule, ...] = (

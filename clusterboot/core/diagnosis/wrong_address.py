@@ -26,6 +26,7 @@ from clusterboot.core.diagnosis.gap_problems import (
     cannot_reach_phrase,
     is_handshake_stuck,
     join_reached_addresses,
+    open_ports_step,
     symptom_text,
 )
 from clusterboot.core.nodes.addressing import ANNOUNCE_BUS_PORT, ANNOUNCE_IP, ANNOUNCE_PORT, PUBLISH_BUS_PORTS
@@ -121,7 +122,7 @@ def ambiguous_gap_problem(bus: BusView, gaps: Sequence[Gap], evidence: Evidence)
         f"{join_few(nodes)} from an address other than {address.host}, or there is a firewall "
         "between the nodes."
     )
-    fallback = f"If the problem persists, open TCP port {address.port} on {name} to the other nodes"
+    fallback = f"If the problem persists, {open_ports_step(bus)}"
     hint = f"{_ANNOUNCE_HINT}; {evidence.rerun}. {fallback}"
     return bus_problem(
         "bus-unreachable", message, node=name, peer=only_node, hint=hint, commands=_announce_commands(bus)
@@ -219,30 +220,38 @@ def _real_bus_address(bus: BusView, name: str) -> Endpoint | None:
 
 
 def wrong_bus_port_problem(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Problem:
-    """Return the problem for a node that announces a bus port that it does not listen on."""
-    name = gaps[0].peer
-    dialed = gaps[0].address
-    view = bus.views[name]
+    """Return the problem for nodes that announce a bus port that they do not listen on."""
+    name, *other_peers = peers_of(gaps)
+    example = [gap for gap in gaps if gap.peer == name]
+    dialed = example[0].address
     real = _real_bus_address(bus, name)
     assert real is not None, "has_wrong_bus_port has found it"
-    remove = f"remove {ANNOUNCE_BUS_PORT} from the config file of {name}"
-    remedy: Remedy
-    if view.kind == "redis" and view.version.major < 7:
-        # These versions apply their own announced port only at startup (clusterInit).
-        restart = f"run 'SHUTDOWN SAVE' on {name}, and start it again"
-        remedy = {"server_steps": join_steps(remove, restart), "hint": evidence.rerun.removeprefix("then ")}
-    else:
-        remedy = {
-            "server_steps": remove,
-            "hint": f"make {name} announce its real bus port; {evidence.rerun}",
-            "commands": (call_line([name], f"CONFIG SET {ANNOUNCE_BUS_PORT} 0"),),
-        }
     message = (
-        f"{cannot_reach_phrase(bus, gaps)} {name} at {dialed}, the bus port that it announces "
-        f"({ANNOUNCE_BUS_PORT} {dialed.port}): {symptom_text(gaps, evidence)}. "
+        f"{cannot_reach_phrase(bus, example)} {name} at {dialed}, the bus port that it announces "
+        f"({ANNOUNCE_BUS_PORT} {dialed.port}): {symptom_text(example, evidence)}. "
         f"Its real bus port is {real.port}."
     )
+    if other_peers:
+        message += f" The same goes for {join_few(other_peers)}."
+    suspects = {name, *other_peers, *bus.unreached_nodes()}
+    names = [other for other in bus.names if other in suspects and _real_bus_address(bus, other)]
+    remedy = _real_bus_port_remedy(bus, names, evidence)
     return bus_problem("announced-bus-port", message, name, **remedy, lasting=Lasting.UNTIL_FIXED)
+
+
+def _real_bus_port_remedy(bus: BusView, names: Sequence[str], evidence: Evidence) -> Remedy:
+    who = "each node" if names == bus.names else join_words(names)
+    remove = f"remove {ANNOUNCE_BUS_PORT} from the config file of {who}"
+    views = [bus.views[name] for name in names]
+    if any(view.kind == "redis" and view.version.major < 7 for view in views):
+        # These versions apply their own announced port only at startup (clusterInit).
+        restart = f"run 'SHUTDOWN SAVE' on {who}, and start {it_or_them(names)} again"
+        return {"server_steps": join_steps(remove, restart), "hint": evidence.rerun.removeprefix("then ")}
+    return {
+        "server_steps": remove,
+        "hint": f"make {who} announce the real bus port; {evidence.rerun}",
+        "commands": (call_line(names, f"CONFIG SET {ANNOUNCE_BUS_PORT} 0"),),
+    }
 
 
 def banned_nodes(bus: BusView, evidence: Evidence) -> dict[str, list[str]]:
@@ -310,7 +319,7 @@ def forgotten_problem(bus: BusView, evidence: Evidence, peer: str, nodes: Sequen
     partly_served = 0 < len(bus.views.served_slots) < SLOT_COUNT
     if partly_served and not bus.views[peer].me.slots:
         problem = problem._replace(urgency=Urgency.SYMPTOM)
-    fallback = f"If the problem persists, open TCP port {address.port} on {peer} to {join_words(nodes)}"
+    fallback = f"If the problem persists, {open_ports_step(bus)}"
     return problem.with_hint(f"run '{UP}'. {fallback}", server_steps="wait a minute", commands=(UP,))
 
 

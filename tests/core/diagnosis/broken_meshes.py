@@ -14,7 +14,7 @@ from clusterboot.core.diagnosis.verdict import Judge
 from clusterboot.core.nodes.parsing import parse_nodes
 from clusterboot.core.nodes.views import Peer, View, Views
 from clusterboot.core.plan.placement import place_nodes
-from clusterboot.errors import Exit
+from clusterboot.errors import Exit, Problem
 from clusterboot.topology import Topology, load
 from tests.harness.problem_cases import sections
 
@@ -57,16 +57,23 @@ def views(count: int, **lists: Mapping[str, str]) -> Views:
     return Views(nodes)
 
 
-def diagnosed(
+def problems_of(
     views: Views, evidence: Evidence | None = None, met: Iterable[tuple[str, str]] = ()
-) -> list[tuple[str, str]]:
-    """The code and the message of each problem; `met` are the nodes that were told to meet."""
+) -> tuple[Problem, ...]:
+    """The reasons why the nodes are no mesh; `met` are the nodes that were told to meet."""
     top = topology(len(views))
     judge = Judge(place_nodes(top), views.id_by_name, mesh_only=True)
     findings = Findings(judge.verdict(views), judge, views)
     problems = diagnose(BusView(top, views, met), findings, evidence or Evidence())
     assert all(problem.exit is Exit.NOT_READY for problem in problems)
-    return [(problem.code, problem.message) for problem in problems]
+    return problems
+
+
+def diagnosed(
+    views: Views, evidence: Evidence | None = None, met: Iterable[tuple[str, str]] = ()
+) -> list[tuple[str, str]]:
+    """The code and the message of each problem."""
+    return [(problem.code, problem.message) for problem in problems_of(views, evidence, met)]
 
 
 def compare(name: str, problems: list[tuple[str, str]]) -> None:

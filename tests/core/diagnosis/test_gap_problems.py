@@ -7,12 +7,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import replace
-from typing import Any, Literal
+from typing import Any
 
 import pytest
 
 from clusterboot.base.addresses import Endpoint
-from clusterboot.core.diagnosis.bus import BusView, Evidence
+from clusterboot.core.diagnosis.bus import BusView, Evidence, ProbeResult
 from clusterboot.core.nodes.views import Peer, Views
 from tests.core.diagnosis.broken_meshes import (
     NAMES,
@@ -24,6 +24,7 @@ from tests.core.diagnosis.broken_meshes import (
     compare,
     diagnosed,
     missing_all,
+    problems_of,
     relist,
     views,
 )
@@ -52,12 +53,72 @@ def test_a_bus_port_that_only_the_node_itself_knows_is_reported() -> None:
     compare("a bus port that only the node knows", diagnosed(nodes, evidence, [("a", "b")]))
 
 
-@pytest.mark.parametrize("outcome", ["open", "silent"])
-def test_a_node_that_reaches_none_of_the_others(outcome: Literal["open", "silent"]) -> None:
-    nodes = views(4, a=missing_all("a", 4, "handshake"), **{name: missing_all(name, 4) for name in "bcd"})
+def lonely_hub(count: int) -> Views:
+    """Node a is in a handshake with all others, and none of them knows any node."""
+    others = {name: missing_all(name, count) for name in NAMES[1:count]}
+    return views(count, a=missing_all("a", count, "handshake"), **others)
+
+
+@pytest.mark.parametrize("outcome", ["open", "silent", "unreachable"])
+def test_a_node_that_reaches_none_of_the_others(outcome: ProbeResult) -> None:
     evidence = Evidence(links=NO_LINK, ports=dict.fromkeys((B, C, D), outcome))
-    name = f"a hub that reaches no node, from here {outcome}"
-    compare(name, diagnosed(nodes, evidence, [("a", name) for name in "bcd"]))
+    [problem] = problems_of(lonely_hub(4), evidence, [("a", name) for name in "bcd"])
+    compare(f"a hub that reaches no node, from here {outcome}", [(problem.code, problem.message)])
+    assert problem.hint == (
+        "open the bus port (TCP 16379) between all nodes, in both directions; then rerun the same command"
+    )
+
+
+@pytest.mark.parametrize(("count", "ports"), [(3, "17000, 17001 and 17002"), (8, "17000 to 17007")])
+def test_the_ports_to_open_include_that_of_the_hub(count: int, ports: str) -> None:
+    nodes = lonely_hub(count)
+    for index, name in enumerate(NAMES[:count]):
+        nodes = relisted(nodes, lambda peer, ip=nodes[name].ip: peer.ip == ip, bus_port=17000 + index)
+    [problem] = problems_of(nodes)
+    assert problem.advice.startswith(f"open the bus ports (TCP {ports}) between all nodes")
+
+
+def announcing_inner_addresses(nodes: Views) -> Views:
+    """Each node announces 10.0.0.x, but was reached at 10.0.1.x."""
+    return Views(
+        {
+            name: replace(view, ip=f"10.0.1.{view.ip[-1]}", config={"cluster-announce-ip": view.ip})
+            for name, view in nodes.items()
+        }
+    )
+
+
+def test_the_commands_that_correct_announced_addresses_include_the_hub() -> None:
+    [problem] = problems_of(announcing_inner_addresses(lonely_hub(3)), met=[("a", "b"), ("a", "c")])
+    assert problem.message.startswith("a cannot reach b at 10.0.0.2:16379, the address that it announces")
+    assert problem.advice == (
+        "make each node announce the address that clusterboot used, also in the config file; then rerun the "
+        "same command; if 10.0.0.2 is correct, instead open the bus port (TCP 16379) between all nodes, in "
+        "both directions"
+    )
+    assert problem.commands == tuple(
+        f"clusterboot call TOPOLOGY --node {name} -- CONFIG SET cluster-announce-ip 10.0.1.{number}"
+        for number, name in enumerate("abc", 1)
+    )
+
+
+def test_an_announced_address_that_works_is_not_corrected() -> None:
+    [problem] = problems_of(announcing_inner_addresses(without_b()), met=[("a", "b")])
+    assert problem.commands == (
+        "clusterboot call TOPOLOGY --node b -- CONFIG SET cluster-announce-ip 10.0.1.2",
+    )
+
+
+def test_the_command_that_corrects_announced_bus_ports_includes_the_hub() -> None:
+    nodes = relisted(with_config(lonely_hub(3)), lambda _: True, bus_port=29999)
+    for name, view in nodes.items():
+        config = {**view.config, "cluster-announce-bus-port": "29999"}
+        nodes[name] = replace(view, config=config, info={**view.info, "redis_version": "7.0.15"})
+    [problem] = problems_of(nodes, Evidence(ports={B: "open", C: "open"}))
+    assert problem.message.endswith("Its real bus port is 16379. The same goes for c.")
+    assert problem.commands == (
+        "clusterboot call TOPOLOGY --node a --node b --node c -- CONFIG SET cluster-announce-bus-port 0",
+    )
 
 
 def test_an_announced_address_that_cannot_be_reached_is_reported() -> None:

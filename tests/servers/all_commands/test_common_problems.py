@@ -95,6 +95,29 @@ def bus_port_closed(scene: Scene) -> None:  # redis/redis#5406
 
 
 @row("valkey91", pytest.mark.network)
+def bus_port_rejected_on_every_host(scene: Scene) -> None:
+    """firewalld does this by default."""
+    hosts = scene.start_on_hosts(3)
+    for index in range(3):
+        hosts.drop(index, "tcp dport 16379", verdict="reject with icmpx admin-prohibited")
+    scene.reports(4, "up", FILE)
+    scene.says("bus-unreachable", "most likely a firewall")
+    scene.advises(r"open the bus port \(TCP 16379\) between all nodes")
+    scene.on_all(hosts.mend)
+    run("up", FILE)
+
+
+@row("redis70", pytest.mark.network)
+def every_node_announces_an_inner_address(scene: Scene) -> None:
+    scene.options = {index: ("--cluster-announce-ip", f"172.17.0.{index + 2}") for index in range(3)}
+    scene.start_on_hosts(3)
+    scene.reports(4, "up", FILE)
+    scene.says("announced-unreachable", "172.17.0.3")
+    scene.paste()
+    run("up", FILE)
+
+
+@row("valkey91", pytest.mark.network)
 def announced_address_behind_nat(scene: Scene) -> None:  # redis/redis#7460
     scene.options[1] = ("--cluster-announce-ip", "172.17.0.2")
     hosts = scene.start_on_hosts(3)

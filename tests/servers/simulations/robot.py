@@ -255,7 +255,7 @@ class Person:
         for line in advice.commands:
             self.think() if advice.steps or line != advice.commands[0] else None
             self.type(line)
-        if re.search("open the bus ports|firewalls that drop packets", advice.hint):
+        if re.search("open the bus port|firewalls that drop packets", advice.hint):
             self.world.heal()
             return True
         return bool(advice.steps or advice.commands)
