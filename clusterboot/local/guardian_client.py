@@ -26,6 +26,7 @@ from clusterboot.base.background import python_command
 from clusterboot.base.passwords import mask_password
 from clusterboot.errors import ClusterbootError, Exit
 from clusterboot.local import cleanup
+from clusterboot.local.environment import with_usable_locale
 from clusterboot.local.guardian import read_state
 
 # The same exit statuses as env(1) and timeout(1). See "Exit Status" in the POSIX page for env.
@@ -96,7 +97,7 @@ class GuardianClient:
                 stdout=streams,
                 stderr=streams,
                 pass_fds=[control.fileno(), *inherited],
-                env=env,
+                env=with_usable_locale(env),  # the servers inherit it, but the command gets its own
                 cwd=cwd,
                 process_group=process_group,
                 # A command needs the terminal, so it must stay in our session.

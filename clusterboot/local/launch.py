@@ -19,6 +19,7 @@ from clusterboot.base.wording import os_error_text, truncate_with_note
 from clusterboot.errors import Exit, NodeFailed, OutOfTime, Problem, error_from
 from clusterboot.local import process
 from clusterboot.local.binary import Binary
+from clusterboot.local.environment import with_usable_locale
 from clusterboot.local.server import CONFIG, LOG, Server, check_ports, check_supported, is_answering
 
 _POLL_SECONDS = 0.01
@@ -219,6 +220,9 @@ def relaunch(binary: Binary, server: Server, record: OnStart) -> subprocess.Pope
 def _launch(binary: Binary, server: Server) -> _StartedServer:
     """Start a process that becomes the server once a line is written to its stdin (see `_GATED_EXEC`)."""
     log_fd = os.open(server.directory / LOG, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_NOFOLLOW, 0o600)
+    # Keep the password out of the environment, because the server outlives the user's shell. The server reads
+    # the password from its config file.
+    env = {name: value for name, value in os.environ.items() if value != server.password}
     try:
         log_offset = os.fstat(log_fd).st_size
         port_option = "--tls-port" if server.tls else "--port"
@@ -226,9 +230,7 @@ def _launch(binary: Binary, server: Server) -> _StartedServer:
             # The port is also in the config file. Here it distinguishes the servers in the process list.
             [*_GATED_EXEC, binary.path, CONFIG, port_option, str(server.port)],
             cwd=server.directory,
-            # Keep the password out of the environment, because the server outlives the user's shell. The
-            # server reads the password from its config file.
-            env={name: value for name, value in os.environ.items() if value != server.password},
+            env=with_usable_locale(env),
             stdin=subprocess.PIPE,
             stdout=log_fd,
             stderr=log_fd,

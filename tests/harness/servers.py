@@ -336,6 +336,7 @@ class Servers:
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
+                env={**os.environ, "LC_ALL": "C"},  # some servers exit if the locale is not installed
                 start_new_session=True,
             )
         if self._guardian.stdin is not None:
