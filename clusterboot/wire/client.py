@@ -7,11 +7,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager, contextmanager, suppress
 from copy import copy
 from functools import partial
 from itertools import chain
 from math import inf
+from ssl import SSLContext
 from typing import Any
 
 from redis.exceptions import RedisError, ResponseError
@@ -19,8 +20,8 @@ from redis.exceptions import RedisError, ResponseError
 from clusterboot.base.addresses import is_ip_address, is_unix_socket
 from clusterboot.base.causes import Cause
 from clusterboot.base.x509 import Certificate
-from clusterboot.errors import NodeFailed, Problem
-from clusterboot.topology import Credential, Node, Topology
+from clusterboot.errors import NodeFailed, Problem, UsageError
+from clusterboot.topology import Credential, Node, Tls, Topology
 from clusterboot.wire import failures
 from clusterboot.wire.ask import ANSWER_SECONDS, PING, Pacing, now
 from clusterboot.wire.connection import Connection, exchange
@@ -29,7 +30,7 @@ from clusterboot.wire.pauses import timeout_without_pauses
 from clusterboot.wire.raw import RawConnection
 from clusterboot.wire.replies import Command, Login, Rejected, Reply, hide_secrets
 from clusterboot.wire.resolve import probe_port, resolve
-from clusterboot.wire.tls import tls_context
+from clusterboot.wire.tls import read_certificate, tls_context
 from clusterboot.wire.traffic import OnExchange, Recorder
 
 CONNECT_SECONDS = 3.0
@@ -100,6 +101,7 @@ class Fleet:
         self.tls = topology.tls
         # All connections share one context, because reading the certificates takes longer than a handshake.
         self.tls_context = None if topology.tls is None else tls_context(topology.tls)
+        self._unverified_context: SSLContext | None = None  # made when it is first needed
         self._credential = credential
         self._deadline = deadline
         self._on_exchange = on_exchange
@@ -448,7 +450,10 @@ class Fleet:
         return {"ssl": self.tls_context, "server_hostname": self.tls.server_name or node.host}
 
     async def _explain(self, error: Exception, link: _Link) -> Problem:
-        """Explain an error on `link`. If the node hung up, probe its port to narrow down the reason."""
+        """Explain an error on `link`. For a wrong name or a hang-up, connect once more to learn more."""
+        if self.tls and failures.is_wrong_name(error):
+            certificate = await self._read_rejected_certificate(link, self.tls)
+            return failures.wrong_name_problem(link.node, self.tls, certificate)
         problem = failures.explain_failure(error, link.node, link.ip, self.tls)
         if problem.cause is not Cause.HUNG_UP or is_unix_socket(link.ip):
             return problem
@@ -462,6 +467,20 @@ class Fleet:
             # completed the handshake, so a rejection can look like a closed connection.
             return failures.client_cert_problem(link.node, self.tls.cert, reason="it closed the connection")
         return failures.hung_up_problem(link.node, link.ip, answered=link.answered)
+
+    async def _read_rejected_certificate(self, link: _Link, tls: Tls) -> Certificate | None:
+        """Return a node's certificate, or None. A failed handshake does not reveal it, so this makes another.
+
+        That handshake verifies nothing. It is safe because nothing is sent after it, not even the password.
+        """
+        with suppress(TimeoutError, UsageError):  # the user may be replacing the TLS files right now
+            if self._unverified_context is None:
+                self._unverified_context = tls_context(tls._replace(verify=False))
+            # A proxy may choose the certificate by the name that the client asks for.
+            server_name = tls.server_name or link.node.host
+            async with asyncio.timeout(self._cap_timeout(CONNECT_SECONDS, link)):
+                return await read_certificate(self._unverified_context, link.ip, link.node.port, server_name)
+        return None
 
     def _cap_timeout(self, seconds: float, link: _Link) -> float:
         """Return `seconds`, or less if the deadline for the node's first reply comes sooner."""

@@ -15,7 +15,8 @@ from pathlib import Path
 from clusterboot.base.addresses import is_loopback
 from clusterboot.base.causes import Cause
 from clusterboot.base.command_lines import STATUS
-from clusterboot.base.wording import join_words
+from clusterboot.base.wording import join_few, join_words
+from clusterboot.base.x509 import Certificate
 from clusterboot.errors import Kind, Problem, node_problem
 from clusterboot.topology import Auth, Node, Tls
 from clusterboot.wire.replies import AUTH_HINT, PROCESS_HINT, Rejected, explain_reply
@@ -57,7 +58,7 @@ def explain_failure(error: BaseException, node: Node, ip: str, tls: Tls | None) 
     `ip` is the address that was tried. It is empty if no address has been tried yet.
 
     A closed connection is explained as if the node had never answered. `client.Fleet` knows whether the node
-    has answered, and refines that problem for TCP connections.
+    has answered, and refines that problem for TCP connections. It also handles `is_wrong_name` itself.
     """
     chain = _exception_chain(error)
     # A TLS error takes precedence over network errors, wherever it is in the chain.
@@ -154,12 +155,6 @@ def client_cert_problem(node: Node, cert: Path | None, reason: str = "") -> Prob
 
 def _server_cert_problem(error: ssl.SSLCertVerificationError, node: Node, tls: Tls) -> Problem:
     code = error.verify_code
-    if code in _WRONG_NAME:
-        name = tls.server_name or node.host
-        hint = (
-            f"set tls.server_name to a name in the certificate, or reissue it with {name} in subjectAltName"
-        )
-        return _problem("tls-wrong-name", f"presents a certificate that is not valid for {name}.", node, hint)
     if code in (_EXPIRED, _NOT_YET_VALID):
         state = "has expired" if code == _EXPIRED else "is not valid yet"
         hint = "renew the server's certificate. If its dates are correct, check this machine's clock"
@@ -179,6 +174,29 @@ def _server_cert_problem(error: ssl.SSLCertVerificationError, node: Node, tls: T
     hint = f"issue a new certificate for {node.name}"
     text = f"presents a certificate that cannot be trusted: {error.verify_message}."
     return _problem("tls-failed", text, node, hint)
+
+
+def is_wrong_name(error: BaseException) -> bool:
+    """Return whether a handshake failed because the server's certificate lacks the expected name."""
+    chain = _exception_chain(error)
+    codes = [cause.verify_code for cause in chain if isinstance(cause, ssl.SSLCertVerificationError)]
+    return any(code in _WRONG_NAME for code in codes)
+
+
+def wrong_name_problem(node: Node, tls: Tls, certificate: Certificate | None) -> Problem:
+    """Return the problem for an error that `is_wrong_name`. `certificate` is None if it could not be read."""
+    expected = tls.server_name or node.host
+    names = [*certificate.hostnames, *sorted(certificate.addresses)] if certificate else []
+    only_for = f", only for {join_few(names)}" if names else ""
+    if tls.server_name:
+        advice = "set tls.server_name to a name that all nodes' certificates have"
+    else:
+        advice = (
+            "list the node by a name in its certificate, or set tls.server_name to one that all nodes share"
+        )
+    hint = f"{advice}, or reissue the certificate with {expected} in subjectAltName"
+    text = f"presents a certificate that is not valid for {expected}{only_for}."
+    return _problem("tls-wrong-name", text, node, hint)
 
 
 def _exception_chain(error: BaseException) -> list[BaseException]:

@@ -112,10 +112,12 @@ def _file_error(setting: str, path: Path, reason: str, option_reason: str = "") 
     return UsageError(problem)
 
 
-async def read_certificate(context: ssl.SSLContext, ip: str, port: int) -> Certificate | None:
+async def read_certificate(
+    context: ssl.SSLContext, ip: str, port: int, server_name: str | None = None
+) -> Certificate | None:
     """Return the certificate that a TLS port presents, or None. Nothing is sent after the handshake."""
     try:
-        _, writer = await asyncio.open_connection(ip, port, ssl=context)
+        _, writer = await asyncio.open_connection(ip, port, ssl=context, server_hostname=server_name)
     except (OSError, ValueError):
         return None
     certificates = peer_certificates(writer)

@@ -110,7 +110,11 @@ def test_the_helper_of_a_killed_run_finds_certificates_by_relative_paths(mutual:
 WRONG: dict[str, tuple[dict[str, Any], str, str]] = {
     "another CA": ({"ca": "other-ca.pem"}, "tls-unknown-ca", "a CA in tls.ca ({pki}/other-ca.pem)."),
     "no CA": ({"ca": None}, "tls-unknown-ca", "a CA that this system trusts."),
-    "another name": ({"server_name": "other.example"}, "tls-wrong-name", "not valid for other.example."),
+    "another name": (
+        {"server_name": "other.example"},
+        "tls-wrong-name",
+        "not valid for other.example, only for localhost, node.example, 127.0.0.1 and ::1.",
+    ),
     "no certificate": (
         {"cert": None, "key": None},
         "tls-client-certificate",
@@ -142,6 +146,24 @@ def test_wrong_tls_options_are_named_before_anything_is_changed(mutual: Secured,
     hung_up = f"{message.rpartition(': ')[0]}: it closed the connection."
     assert errors[0]["message"].endswith((message, hung_up))
     assert [mutual.servers.changing(index, probes=True) for index in range(3)] == [[]] * 3
+
+
+@pytest.mark.parametrize("protocol", ["TLSv1.2", "TLSv1.3"])
+def test_the_names_of_a_certificate_are_read_without_sending_the_password(
+    mutual: Secured, protocol: str
+) -> None:
+    """With TLS 1.2, the handshake completes only with the client certificate."""
+    tls = {"ca": "ca.pem", "cert": "client.pem", "key": "client.key", "server_name": "other.example"}
+    file = mutual.file(nodes=[f"localhost:{mutual.tls[0]}"], tls=tls, auth={"password_env": "SECRET"})
+    mutual.ok(0, "CONFIG", "SET", "tls-protocols", protocol)
+    mutual.ok(0, "CONFIG", "RESETSTAT")
+    try:
+        [problem] = problems(run("up", file, "-o", "json", exit=5, env={"SECRET": "correct-horse"}))
+    finally:
+        mutual.ok(0, "CONFIG", "SET", "tls-protocols", "")
+    assert "only for localhost, node.example" in problem["message"]
+    assert problem["hint"].startswith("set tls.server_name to a name that all nodes' certificates have")
+    assert {"cmdstat_auth", "cmdstat_hello"}.isdisjoint(mutual.info(0, "commandstats"))
 
 
 def test_one_node_with_an_expired_certificate_is_named(mutual: Secured) -> None:
