@@ -16,8 +16,10 @@ class Distance:
     `round_trips` is the longest chain of requests in which each was sent after the reply to the one before.
     """
 
-    def __init__(self, servers: Sequence[str], seconds: float) -> None:
+    def __init__(self, servers: Sequence[str], seconds: float, ports: Sequence[int] = ()) -> None:
+        """Listen on `ports`, one for each server, or else on free ports."""
         self._servers, self._one_way = servers, seconds / 2
+        self._ports = ports or [0] * len(servers)
         self.round_trips = 0
 
     def __enter__(self) -> Distance:
@@ -35,8 +37,8 @@ class Distance:
         self._loop, self._stop = asyncio.get_running_loop(), asyncio.Event()
         async with AsyncExitStack() as stack:
             ports = []
-            for server in self._servers:
-                proxy = await asyncio.start_server(partial(self._connect, server), "127.0.0.1", 0)
+            for server, port in zip(self._servers, self._ports, strict=True):
+                proxy = await asyncio.start_server(partial(self._connect, server), "127.0.0.1", port)
                 stack.callback(proxy.close)
                 ports.append(proxy.sockets[0].getsockname()[1])
             listening.set_result([f"127.0.0.1:{port}" for port in ports])

@@ -58,8 +58,8 @@ def check() -> None:
 class Hosts(Servers):
     """`count` hosts with one server each, and the console: one more host, on which clusterboot runs.
 
-    Host i has the address 10.213.0.(i+1), and its server listens on 6379 and 16379. `extra` holds additional
-    server arguments for some hosts, by index. The context manager always removes everything.
+    Host i has the address 10.213.0.(i+1), and its server listens on 6379, unless `ports` are given. `extra`
+    holds additional server arguments for some hosts, by index. The context manager always removes everything.
     """
 
     def __init__(
@@ -68,6 +68,7 @@ class Hosts(Servers):
         count: int,
         *,
         node_timeout: int = 15000,
+        ports: Sequence[int] | None = None,
         extra: Mapping[int, Sequence[str]] | None = None,
         password: str | None = None,
     ) -> None:
@@ -76,7 +77,7 @@ class Hosts(Servers):
             kind,
             count,
             node_timeout=node_timeout,
-            ports=[6379] * count,
+            ports=ports or [6379] * count,
             extra=lambda index: self.options.get(index, ()),
             host="0.0.0.0",
             password=password,
@@ -89,7 +90,7 @@ class Hosts(Servers):
     @property
     def addresses(self) -> list[str]:
         """`ip:port` of every server, in order."""
-        return [f"{ip}:6379" for ip in self.ips]
+        return [f"{ip}:{port}" for ip, port in zip(self.ips, self.ports, strict=False)]
 
     def __exit__(self, *exc: object) -> None:
         super().__exit__(*exc)
@@ -162,7 +163,8 @@ class Hosts(Servers):
     def call(self, index: int, *command: object, timeout: float = 5.0) -> Any:
         """Send one command to the server of host `index`, on that host, where no rule applies."""
         with self.inside(index):
-            return resp.call("127.0.0.1:6379", *command, timeout=timeout, password=self.password)
+            address = f"127.0.0.1:{self.ports[index]}"
+            return resp.call(address, *command, timeout=timeout, password=self.password)
 
     def drop(self, index: int, match: str, *, verdict: str = "drop", out: bool = False) -> None:
         """Make host `index` drop incoming packets (outgoing with `out`) that match the nftables `match`.

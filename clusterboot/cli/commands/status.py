@@ -287,6 +287,9 @@ def _discover(shell: Shell, source: str, options: ConnectOptions, login: Login) 
     auth_in_file = auth._replace(username=login.username) if auth else None
     text = live_cluster_yaml(described, source, auth_in_file)
     topology = load_generated(text, source)
+    # The user has no file, so a line and column would point nowhere.
+    warnings = tuple(problem._replace(location=None) for problem in topology.warnings)
+    topology = topology._replace(warnings=warnings)
     # The seed's login is the only one known, so use it for every node.
     credentials = {node.name: seed_access.credentials[seed.name] for node in topology.all_nodes}
     return Access(topology, credentials, seed_access.deadline)

@@ -59,9 +59,10 @@ class Evidence:
     """The results of the extra queries in `observe/investigate`. Results that came too late are missing.
 
     `rerun`: the last part of a hint, which tells the user how to continue after fixing the cause.
-    `ports`: the outcome of connecting from this machine to each bus port.
+    `ports`: the outcome of connecting from this machine to each bus port, and to announced client ports.
     `links`: for each node and address, whether the link is established (CLUSTER LINKS, since Redis 7).
     `healed`: (node, peer) pairs where the node saw the peer during the queries, so any gap was temporary.
+    `local_ips`: for nodes that were reached at a loopback address, the IP at which the connection arrived.
     `tls`: whether each node uses TLS on the bus.
     `certificates`: each node's certificate.
     `tls_settings`: each node's settings for certificate files, and its tls-auth-clients.
@@ -86,6 +87,7 @@ class Evidence:
     ports: dict[Endpoint, ProbeResult] = field(default_factory=dict)
     links: dict[str, dict[Endpoint, bool]] = field(default_factory=dict)
     healed: set[tuple[str, str]] = field(default_factory=set)
+    local_ips: dict[str, str] = field(default_factory=dict)
     tls: dict[str, bool] = field(default_factory=dict)
     certificates: dict[str, Certificate] = field(default_factory=dict)
     tls_settings: dict[str, Mapping[str, str]] = field(default_factory=dict)
@@ -174,6 +176,10 @@ class BusView:
         """Return the address and bus port at which a node's peers should reach it."""
         host, port, bus_port = meet_address(self.nodes[name], self.views[name])
         return Endpoint(host, bus_port or (port + BUS_OFFSET))
+
+    def client_endpoint(self, gap: Gap) -> Endpoint:
+        """Return the client port of a gap's peer, at the host that the gap's node dials."""
+        return Endpoint(gap.address.host, self.views[gap.peer].me.port)
 
     @cached_property
     def by_address(self) -> Mapping[Endpoint, list[str]]:

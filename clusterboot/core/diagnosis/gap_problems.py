@@ -350,7 +350,7 @@ def probe_note(gaps: Sequence[Gap], evidence: Evidence, *, guess: bool = True) -
                 likely = f"a node rejects a certificate, or {likely}"
         case "refused":
             result = f"{port} also {inflect('refuses', addresses)} connections"
-            likely = "nothing is listening or a firewall is rejecting them"
+            likely = f"a firewall is rejecting them, or a container does not publish {port}"
         case "silent":
             result = f"{port} {inflect('does', addresses)} not answer either"
             likely = "a firewall is dropping packets"

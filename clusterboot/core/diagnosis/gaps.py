@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 
-from clusterboot.core.diagnosis import bus_tls, certificates, gap_problems, wrong_address
+from clusterboot.core.diagnosis import bus_tls, certificates, gap_problems, loopback, wrong_address
 from clusterboot.core.diagnosis.bus import BusView, Evidence, Gap, gaps_by_peer, peers_of
 from clusterboot.core.nodes.ports import bus_has_tls
 from clusterboot.core.nodes.views import group_pairs
@@ -88,8 +88,21 @@ def _wrong_bus_port(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> It
         yield wrong_address.wrong_bus_port_problem(bus, wrong, evidence), wrong
 
 
+def _separate_loopbacks(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Iterator[Explanation]:
+    if failed := loopback.failed_loopback_meets(bus, gaps, evidence):
+        yield loopback.loopback_problem(bus, failed[0], evidence), failed
+
+
+def _only_bus_port_is_closed(bus: BusView, gap: Gap, evidence: Evidence) -> bool:
+    """Whether the peer's announced address is right: this machine reaches the client port there."""
+    return (
+        evidence.ports.get(bus.client_endpoint(gap)) == "open" and evidence.ports.get(gap.address) != "open"
+    )
+
+
 def _mapped_ports(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Iterator[Explanation]:
-    if mapped := [gap for gap in gaps if wrong_address.is_port_mapped(bus, gap)]:
+    candidates = (gap for gap in gaps if wrong_address.is_port_mapped(bus, gap))
+    if mapped := [gap for gap in candidates if not _only_bus_port_is_closed(bus, gap, evidence)]:
         yield wrong_address.mapped_port_problem(bus, mapped, evidence), mapped
 
 
@@ -117,7 +130,7 @@ def _announced_address(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) ->
     elsewhere: list[Gap] = []
     for name, group in gaps_by_peer(gaps).items():
         is_dialed_at_other_host = all(gap.address.host != bus.views[name].ip for gap in group)
-        if is_dialed_at_other_host:
+        if is_dialed_at_other_host and not _only_bus_port_is_closed(bus, group[0], evidence):
             elsewhere += group
     if elsewhere:
         peers = set(peers_of(elsewhere))
@@ -225,6 +238,8 @@ _RULES: tuple[Rule, ...] = (
     _server_only_certificate,
     _just_reconnected,
     _wrong_bus_port,
+    # Must precede the next two, whose commands would make the nodes announce the loopback address.
+    _separate_loopbacks,
     _mapped_ports,
     _other_source_address,
     _former_address,

@@ -103,8 +103,7 @@ def is_ambiguous(bus: BusView, gap: Gap, evidence: Evidence) -> bool:
     The two causes look the same once the node has dropped its handshake with the peer, because the address
     that the node dialed is no longer visible.
     """
-    client_address = Endpoint(gap.address.host, bus.views[gap.peer].me.port)
-    tried_right_address = client_address in evidence.handshakes.get(gap.node, ())
+    tried_right_address = bus.client_endpoint(gap) in evidence.handshakes.get(gap.node, ())
     open_from_here = evidence.ports.get(gap.address) == "open"
     may_be_firewall = gap.kind == "one-sided" and open_from_here
     return may_be_firewall and not tried_right_address and _is_dialed_at_source(bus, gap.peer)

@@ -354,9 +354,26 @@ def _unique_address_remedy(nodes: Sequence[Node], settings: Sequence[str], views
         published = {node.name: ip_settings[node.name] | _topology_ports(node) for node in nodes}
         commands = config_set_lines(published)
         return {"hint": _ANNOUNCE_HINT, "commands": commands, "server_steps": PUBLISH_BUS_PORTS}
-    hint = f"set {ANNOUNCE_IP} on each node to an address that other nodes and clients can reach (with "
-    hint += f"published ports, also set {ANNOUNCE_PORT} and {ANNOUNCE_BUS_PORT}), {_PERSIST_HINT}"
-    return {"hint": hint}
+    cause = f"in a container or behind a tunnel, {view.ip} is the node itself"
+    advice = host_address_advice(view, other_ports=True)
+    return {"hint": f"{cause}, so {advice}; then rerun the same command"}
+
+
+def host_address_advice(view: View, *, other_ports: bool) -> str:
+    """Return the advice for nodes like that of `view`, which cannot reach each other at a loopback address.
+
+    `other_ports` means that clusterboot reaches the nodes at other ports than those that they announce.
+    """
+    advice = (
+        f"set {ANNOUNCE_IP} on each node, also in its configuration, to its host's network address. For "
+        "containers, publish the client and bus ports on that address"
+    )
+    if not other_ports:
+        return advice
+    advice += f", and set {setting_name(ANNOUNCE_PORT, view)} and {ANNOUNCE_BUS_PORT} to the published ports"
+    if view.kind == "redis" and view.version.major == 6:
+        advice += ", which needs a restart"  # clusterInit applies these ports to the node's own line
+    return advice
 
 
 def _corrected_ports(node: Node, settings: Sequence[str], views: Views) -> dict[str, int]:

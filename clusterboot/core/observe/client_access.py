@@ -13,11 +13,12 @@ from clusterboot.core.application import addresses
 from clusterboot.core.application.certificates import client_expiry_warnings, expiry_warnings
 from clusterboot.core.application.families import mixed_family_warnings
 from clusterboot.core.nodes.views import Views, to_int
+from clusterboot.core.observe.local_addresses import read_local_addresses
 from clusterboot.core.observe.look import look_at
 from clusterboot.errors import Kind, Problem, warning
 from clusterboot.topology import Topology
 from clusterboot.topology.address import MAX_PORT
-from clusterboot.wire.ask import CLUSTER_INFO, Asker, as_text, ask_all
+from clusterboot.wire.ask import CLUSTER_INFO, Asker, ask_all
 from clusterboot.wire.resolve import probe_port
 from clusterboot.wire.tls import certificates_in_file, read_certificate, unverified_context
 
@@ -70,26 +71,14 @@ async def _address_warnings(fleet: Asker, topology: Topology, views: Views, chai
         redirects = [redirect for redirect in redirects if not redirect.is_plaintext]
     reachable = await _reachable(list(addresses.addresses_to_probe(redirects)))
     dialed = {redirect.node.name: redirect.reached for redirect in redirects if redirect.is_suspect}
-    direct = await _reached_directly(fleet, dialed)
+    local_addresses = await read_local_addresses(fleet, dialed)
+    direct = {name for name, address in local_addresses.items() if address == dialed[name]}
     hosts = [(redirect.node.name, redirect.address.host) for redirect in redirects]
     return [
         *addresses.address_warnings(redirects, reachable, direct),
         *mixed_family_warnings(hosts, views),
         *tls_warnings,
     ]
-
-
-async def _reached_directly(fleet: Asker, dialed: Mapping[str, Endpoint]) -> set[str]:
-    """Return the nodes that clusterboot reaches without NAT or a tunnel.
-
-    Such a node reports the `dialed` address as its own end of the connection (laddr).
-    """
-    replies, _away = await ask_all(dialed, lambda name: fleet.ask(name, ("CLIENT", "INFO")))
-    direct = set()
-    for name, [client_info] in replies.items():
-        if f" laddr={dialed[name]} " in as_text(client_info):
-            direct.add(name)
-    return direct
 
 
 async def _reachable(endpoints: Sequence[Endpoint]) -> set[Endpoint]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import shlex
 from collections.abc import Container, Iterable, Sequence
 
@@ -10,10 +9,11 @@ from clusterboot.base.addresses import Endpoint, is_loopback_address
 from clusterboot.base.command_lines import UP
 from clusterboot.core.goal.describe import Answers
 from clusterboot.core.nodes.views import Peer, View
+from clusterboot.core.observe.local_addresses import read_local_addresses
 from clusterboot.core.observe.look import look_at
 from clusterboot.errors import NodeFailed, Problem
 from clusterboot.topology import Node
-from clusterboot.wire.ask import Asker, as_text, ask_all, now
+from clusterboot.wire.ask import Asker, now
 
 
 async def discover(seed: Node, fleet: Asker, seconds: float, *, wait: float = 0.0) -> Answers:
@@ -42,13 +42,8 @@ async def read_local_ips(fleet: Asker, answers: Answers) -> dict[str, str]:
     Behind NAT, that is not the address that was dialed.
     """
     id_by_name = {view.name: id_ for id_, (_, view) in answers.items()}
-    replies, _away = await ask_all(id_by_name, lambda name: fleet.ask(name, ("CLIENT", "INFO")))
-    ips = {}
-    for name, [client_info] in replies.items():
-        local_address = re.search(r" laddr=\[?([0-9a-f.:]+)\]?:\d+ ", as_text(client_info))
-        if local_address:
-            ips[id_by_name[name]] = local_address[1]
-    return ips
+    addresses = await read_local_addresses(fleet, id_by_name)
+    return {id_by_name[name]: address.host for name, address in addresses.items()}
 
 
 async def reach_members(

@@ -7,6 +7,7 @@
 - A primary's stats and client-output-buffer-limit show whether syncs keep restarting, and whether that limit
   is the cause.
 - The nodes' certificates and TLS settings show whether other nodes can accept them.
+- CLIENT INFO shows whether nodes at loopback addresses are in separate containers.
 - commandstats shows whether a node has run CLUSTER FORGET or CLUSTER MEET.
 """
 
@@ -19,7 +20,7 @@ from ssl import SSLContext
 from types import MappingProxyType
 from typing import TypeVar
 
-from clusterboot.base.addresses import Endpoint, is_ip_address
+from clusterboot.base.addresses import Endpoint, is_ip_address, is_loopback_address
 from clusterboot.base.causes import Cause
 from clusterboot.base.command_lines import UP
 from clusterboot.core.diagnosis.bus import BusView, Evidence, Handshakes
@@ -39,6 +40,7 @@ from clusterboot.core.nodes.parsing import (
     with_unlinked,
 )
 from clusterboot.core.nodes.views import Views, handshake_addresses, shows_failure, to_int
+from clusterboot.core.observe.local_addresses import read_local_addresses
 from clusterboot.errors import NodeFailed, Problem, UsageError
 from clusterboot.topology import Tls, Topology
 from clusterboot.topology.address import MAX_PORT
@@ -268,10 +270,15 @@ class _Investigation:
     def queries(self, unsynced: Iterable[str], suspects: Sequence[str]) -> Iterator[Awaitable[None]]:
         """Yield the queries, to be run concurrently. None of them raises NodeFailed."""
         gaps = tuple(self._bus.gaps.values())
-        endpoints = [gap.address for gap in gaps]
+        endpoints = []
+        for gap in gaps:
+            endpoints.append(gap.address)
+            if gap.address.host != self._views[gap.peer].ip:
+                endpoints.append(self._bus.client_endpoint(gap))
         endpoints += [self._bus.bus_endpoint(peer) for _, peer in self._bus.one_sided_pairs()]
         endpoints += [*real_bus_addresses(self._bus), *possible_bus_addresses(self._bus)]
-        numeric = [endpoint for endpoint in endpoints if is_ip_address(endpoint.host)]
+        valid = (endpoint for endpoint in endpoints if endpoint.port <= MAX_PORT)
+        numeric = [endpoint for endpoint in valid if is_ip_address(endpoint.host)]
         for endpoint in _sample(numeric):
             yield self._probe(endpoint)
         gap_ends = []
@@ -279,6 +286,8 @@ class _Investigation:
             gap_ends += [gap.node, gap.peer]
         for name in _sample(gap_ends):
             yield self._wait_for_links(name)
+        at_loopback = (name for name in gap_ends if is_loopback_address(self._views[name].ip))
+        yield self._read_local_ips(_sample(at_loopback))
         primaries = []
         replicas = [name for name in unsynced if name in self._views]
         for replica in _sample(replicas):
@@ -292,6 +301,10 @@ class _Investigation:
 
     async def _probe(self, endpoint: Endpoint) -> None:
         self.evidence.ports[endpoint] = await probe_port(endpoint.host, endpoint.port, self.seconds * 0.8)
+
+    async def _read_local_ips(self, names: Sequence[str]) -> None:
+        for name, address in (await read_local_addresses(self._fleet, names)).items():
+            self.evidence.local_ips[name] = address.host
 
     async def _wait_for_links(self, name: str) -> None:
         """Poll a node until its missing links are up or clearly stay down.

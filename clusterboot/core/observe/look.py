@@ -15,6 +15,7 @@ from typing import NamedTuple
 from clusterboot.base.causes import Cause
 from clusterboot.base.wording import duration, join_few
 from clusterboot.core.keys.key_copies import with_copy_of, with_shard_keys
+from clusterboot.core.nodes.tunnels import with_tunnel_advice
 from clusterboot.core.nodes.views import View, Views, group_pairs
 from clusterboot.core.observe.silent_peers import disconnect_silent_peers
 from clusterboot.core.observe.survey import SMALL_CLUSTER, survey
@@ -119,7 +120,8 @@ async def look_at(
         if any(problem.lasting is Lasting.RISKS_KEYS for problem in urgent):
             break
         away = await _wait_for_any(fleet, away, report, wait_end)
-    away = {name: away[name] for name in names if name in away}  # in the order of `names`
+    away_names = (name for name in names if name in away)  # in the order of `names`
+    away = {name: with_tunnel_advice(away[name], look.views) for name in away_names}
     if not wait:
         return look._replace(away=away)
     persistent = {name: problem for name, problem in away.items() if problem.cause not in Cause.MAY_CLEAR}

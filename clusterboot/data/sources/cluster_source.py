@@ -7,6 +7,7 @@ import asyncio
 from clusterboot.base.causes import Cause
 from clusterboot.base.command_lines import STATUS
 from clusterboot.base.slots import ALL_SLOTS, NO_SLOTS, Slots, union
+from clusterboot.core.nodes.tunnels import with_tunnel_advice
 from clusterboot.core.nodes.views import View, Views
 from clusterboot.core.observe.discovery import reach_members
 from clusterboot.core.observe.survey import with_peers
@@ -183,7 +184,8 @@ class ClusterSource:
         for address, view in reached.values():
             nodes.append(Node(name=view.name, host=address.host, port=address.port))
         session.topology = session.topology._replace(nodes=tuple(nodes))
-        failed_owners = {node_id: problem for node_id, problem in failures.items() if node_id in owner_ids}
+        failed_ids = (node_id for node_id in failures if node_id in owner_ids)
+        failed_owners = {node_id: with_tunnel_advice(failures[node_id], views) for node_id in failed_ids}
         return views, failed_owners | away
 
 

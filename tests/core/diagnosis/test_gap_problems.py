@@ -102,6 +102,20 @@ def test_the_commands_that_correct_announced_addresses_include_the_hub() -> None
     )
 
 
+@pytest.mark.parametrize(
+    ("client_port", "bus_port", "code"),
+    [
+        ("open", "refused", "bus-unreachable"),
+        ("silent", "silent", "announced-unreachable"),
+        ("open", "open", "announced-unreachable"),
+    ],
+)
+def test_an_announced_address_is_right_if_only_its_bus_port_is_closed(client_port, bus_port, code) -> None:
+    evidence = Evidence(ports={Endpoint("10.0.0.2", 6379): client_port, B: bus_port})
+    [problem] = problems_of(announcing_inner_addresses(without_b()), evidence, [("a", "b")])
+    assert problem.code == code
+
+
 def test_an_announced_address_that_works_is_not_corrected() -> None:
     [problem] = problems_of(announcing_inner_addresses(without_b()), met=[("a", "b")])
     assert problem.commands == (

@@ -7,7 +7,12 @@ from typing import Any
 
 import pytest
 
-from clusterboot.core.nodes.addressing import address_contradictions, meet_address, unusable_announcements
+from clusterboot.core.nodes.addressing import (
+    address_contradictions,
+    host_address_advice,
+    meet_address,
+    unusable_announcements,
+)
 from clusterboot.core.nodes.views import View, Views
 from clusterboot.core.plan.steps import Meet
 from clusterboot.core.safety.preflight import loopback_refusals, node_refusals
@@ -183,6 +188,19 @@ PLACES = sections("addresses.txt")
 def test_nodes_that_announce_the_same_address_are_refused(name: str) -> None:
     """Each name ends with the nodes. A case without a problem can be a valid setup."""
     assert shown(problems_of(name.partition(": ")[2])) == PLACES[name]
+
+
+@pytest.mark.parametrize(
+    ("version", "other_ports", "ending"),
+    [
+        ("6.2.14", False, "bus ports on that address"),
+        ("6.2.14", True, "to the published ports, which needs a restart"),
+        ("7.0.15", True, "to the published ports"),
+    ],
+)
+def test_redis_6_2_needs_a_restart_only_to_announce_other_ports(version, other_ports, ending) -> None:
+    container = replace(view("127.0.0.1"), info={"redis_version": version})
+    assert host_address_advice(container, other_ports=other_ports).endswith(ending)
 
 
 def test_other_problems_are_not_reported_as_shared_addresses() -> None:
