@@ -9,6 +9,7 @@ from collections.abc import Callable
 from copy import copy
 from functools import partial
 from importlib import import_module
+from itertools import chain
 from pathlib import Path
 from typing import Annotated, Any, Literal, NoReturn, TypeVar, get_args, get_origin, get_type_hints
 
@@ -24,27 +25,17 @@ from clusterboot.errors import UsageError, usage_error
 
 Work = TypeVar("Work", bound=Callable[..., int])
 
-# The commands, in the order of --help. The command NAME is the function NAME in cli/commands/NAME.py.
-_COMMAND_NAMES = (
-    "init",
-    "validate",
-    "plan",
-    "up",
-    "status",
-    "roll",
-    "call",
-    "down",
-    "ls",
-    "backup",
-    "restore",
-    "compare",
-    "migrate",
-    "run",
-    "fault",
-    "explain",
-    "schema",
-    "completion",
-)
+# The commands under their headings in --help. The command NAME is the function NAME in cli/commands/NAME.py.
+_COMMANDS_BY_PURPOSE = {
+    "Form or resize a cluster": ("init", "validate", "plan", "up"),
+    "Check and maintain it": ("status", "roll", "call"),
+    "Copy data": ("backup", "restore", "compare", "migrate"),
+    "Test and develop": ("run", "fault", "ls", "down"),
+    "Help and setup": ("explain", "schema", "completion"),
+}
+_COMMAND_NAMES = tuple(chain.from_iterable(_COMMANDS_BY_PURPOSE.values()))
+# The columns that typer leaves free around the names and descriptions in a list of commands.
+_LIST_MARGINS = 6
 _TRUE_WORDS = ("1", "true", "t", "yes", "y", "on")
 _FALSE_WORDS = ("0", "false", "f", "no", "n", "off", "")
 _CONVERSION_ERRORS = {int: "not a whole number", float: "not a number"}
@@ -188,6 +179,16 @@ class Group(TyperGroup, ConvertingCommand):
         """Return the names of the commands, without building any."""
         return list(self.commands)
 
+    def format_commands(self, ctx: Any, formatter: Any) -> None:
+        """Write the list of commands for --help, with a heading for each purpose."""
+        name_width = max(len(name) for name in _COMMAND_NAMES)
+        text_width = formatter.width - name_width - _LIST_MARGINS
+        for purpose, names in _COMMANDS_BY_PURPOSE.items():
+            # Pad the names, so that the descriptions line up under all headings.
+            rows = [(name.ljust(name_width), COMMANDS[name].get_short_help_str(text_width)) for name in names]
+            with formatter.section(purpose):
+                formatter.write_dl(rows)
+
     def resolve_command(self, ctx: Any, args: list[str]) -> Any:
         """Find the command; `help [COMMAND]` and `version` stand for the equivalent options."""
         name, *rest = args
@@ -208,7 +209,8 @@ class Group(TyperGroup, ConvertingCommand):
 app = typer.Typer(
     cls=Group,
     name="clusterboot",
-    help="Create, resize, upgrade, back up and migrate Redis and Valkey clusters from one YAML file.",
+    help="Join running Redis or Valkey nodes into a cluster, from one YAML file. Then resize, upgrade, "
+    "back up or migrate it.",
     # The examples come last because a 24-row terminal shows only the end of the help.
     epilog="Global options can be given before or after the command.\n\n"
     "\b\nThe manual: clusterboot explain\nIf the cluster is down: clusterboot explain worst-hour\n\n"

@@ -35,7 +35,11 @@ LiveSource = Annotated[
 ]
 Strategy = Annotated[
     Literal["star", "chain"] | None,
-    option("--strategy", "How nodes are introduced to each other; overrides the topology."),
+    option(
+        "--strategy",
+        "The shape of the CLUSTER MEET plan. In a star, one node meets all others. In a chain, each node "
+        "meets the next. Both need N-1 MEETs, and gossip does the rest. Default: from the topology, or star.",
+    ),
 ]
 Timeout = Annotated[float | None, timeout_option("Timeout for the run.")]
 ProgressTimeout = Annotated[

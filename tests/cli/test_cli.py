@@ -314,14 +314,14 @@ COMMANDS = (
     "status",
     "roll",
     "call",
-    "down",
-    "ls",
     "backup",
     "restore",
     "compare",
     "migrate",
     "run",
     "fault",
+    "ls",
+    "down",
     "explain",
     "schema",
     "completion",
@@ -332,7 +332,17 @@ def test_without_a_command_the_help_is_shown_and_the_status_is_2() -> None:
     alone, outcome = clusterboot(env={"COLUMNS": "80"}), clusterboot("-h", env={"COLUMNS": "80"})
     assert (alone.exit, alone.err, alone.out) == (2, "", outcome.out)
     assert alone.out.startswith("Usage: clusterboot [OPTIONS] COMMAND [ARGS]...\n")
-    overview = outcome.out.split("Commands:\n")[1].split("\n\n")[0].splitlines()
+    _options, *groups = re.findall(r"^(\w.*):\n((?:  .*\n)+)", outcome.out, re.MULTILINE)
+    assert [purpose for purpose, _ in groups] == [
+        *(
+            "Form or resize a cluster",
+            "Check and maintain it",
+            "Copy data",
+            "Test and develop",
+            "Help and setup",
+        )
+    ]
+    overview = "".join(lines for _, lines in groups).splitlines()
     assert [line.split()[0] for line in overview] == list(COMMANDS), outcome
     assert all(line.endswith(".") and not line.endswith("...") for line in overview), outcome
     examples = dedent(outcome.out.split("Examples:\n")[1])
@@ -366,6 +376,13 @@ def test_the_help_shows_arguments_and_global_options(command: str, arguments: st
     assert flags.startswith(f"{output}-q/--quiet, -v/--verbose, --log FILE, --no-color, --debug. Examples: ")
 
 
+def test_the_help_of_up_begins_with_a_plain_example_and_explains_the_strategies() -> None:
+    text = " ".join(clusterboot("up", "--help").out.split())
+    assert "'clusterboot up topology.yaml' connects" in text.partition("--rebalance")[0]
+    assert "Examples: clusterboot up topology.yaml clusterboot up " in text
+    assert "In a star, one node meets all others. In a chain, each node meets the next." in text
+
+
 def test_the_examples_of_the_help_are_command_lines(monkeypatch: pytest.MonkeyPatch) -> None:
     begun = []
     monkeypatch.setattr(Shell, "run_command", lambda _, name, __, **options: begun.append(name))
@@ -373,7 +390,7 @@ def test_the_examples_of_the_help_are_command_lines(monkeypatch: pytest.MonkeyPa
     every = get_command(app)
     for name, command in every.commands.items():  # type: ignore[attr-defined]
         examples = command.epilog.partition("Examples:\n")[2].splitlines()
-        assert 1 <= len(examples) <= 2
+        assert 1 <= len(examples) <= 4
         for example in examples:
             assert len(example) < 78, "with the margin it fits into 80 columns"
             words = re.findall(r"clusterboot ([^>)]+)", example)[0]

@@ -43,7 +43,12 @@ if TYPE_CHECKING:
     from clusterboot.topology import Credential, Topology
 
 
-@command("clusterboot up topology.yaml --spawn", "clusterboot up topology.yaml --rebalance --dry-run")
+@command(
+    "clusterboot up topology.yaml",
+    "clusterboot up topology.yaml --dry-run",
+    "clusterboot up local.yaml --spawn",
+    "clusterboot up topology.yaml --rebalance",
+)
 def up(
     shell: Shell,
     path: parameters.File = None,
@@ -95,8 +100,12 @@ def up(
 ) -> Exit:
     """Join the nodes into a cluster, and exit once it is usable. Safe to rerun at any time.
 
-    With --rebalance, give a command that stops a retired server after TOPOLOGY and '--', such as 'ssh {host}
-    systemctl stop redis'. It runs on this machine, without a shell, with {host}, {port} and {name} filled in.
+    For example, 'clusterboot up topology.yaml' connects to the running servers in that file, joins them with
+    CLUSTER MEET, waits until every node sees every other, and sets up slots and replicas.
+
+    With --rebalance, you can give a command that stops a retired server after TOPOLOGY and '--', such as
+    'ssh {host} systemctl stop redis'. It runs on this machine, without a shell, with {host}, {port} and
+    {name} filled in.
     """
     from clusterboot.runner.up import new_job, run_up
     from clusterboot.topology.address import client_address
