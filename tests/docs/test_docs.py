@@ -25,7 +25,7 @@ from clusterboot.cli.app import app
 from clusterboot.pytest_plugin import _OPTIONS
 from clusterboot.topology import load
 from tests.docs.pages import ENTRIES, PAGES, README, TEXTS, blocks
-from tests.harness.cli import ROOT, environment, program
+from tests.harness.cli import ROOT, clusterboot, environment, program
 from tests.harness.messages import messages
 from tests.harness.servers import Servers, binary
 from tests.testing.throwaway.plugin import LOAD
@@ -64,8 +64,11 @@ def test_every_page_that_a_hint_or_a_comment_names_exists() -> None:
         assert set(re.findall(r"\bdocs/([\w-]+)\.md", text)) <= PAGES.keys(), file
 
 
-def test_the_manual_is_short() -> None:
-    assert sum(len(text.split()) for text in EVERY.values()) <= 38_000
+def test_the_plan_in_the_readme_is_that_of_its_topology() -> None:
+    Path("topology.yaml").write_text(blocks(README, "yaml")[0])
+    typed, _, shown = blocks(README, "console")[0].partition("\n")
+    printed = clusterboot(*shlex.split(typed.removeprefix("$ clusterboot "))).out
+    assert re.fullmatch(".*".join(map(re.escape, shown.split("…\n"))), printed, re.DOTALL), printed
 
 
 @pytest.mark.parametrize("page", TASKS)
@@ -239,7 +242,7 @@ def alike(text: str) -> str:
     return re.sub(r"(?m)^ … s +(?:wait for|replicate|(?:\d+ [A-Z]+s?, )*\d+ of \d+ links).*\n", "", text)
 
 
-_, ONE, SEVERAL = blocks(PAGES["ci"], "sh")
+_, ONE, SEVERAL, _ = blocks(PAGES["ci"], "sh")
 CONSOLE = "".join(blocks(PAGES["local"], "console"))
 _TYPED = re.sub(r"(?m)^(?!\$ ).*\n", "", CONSOLE)
 

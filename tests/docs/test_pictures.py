@@ -70,7 +70,7 @@ def without_figures(text: str) -> str:
 
 
 @pytest.mark.server
-def test_the_picture_in_the_readme_shows_what_a_dry_run_prints() -> None:
+def test_the_picture_of_a_resize_shows_what_a_dry_run_prints() -> None:
     need("valkey91")
     printed = without_figures(pictures.preview().plain)
     for theme in ("light", "dark"):
