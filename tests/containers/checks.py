@@ -13,7 +13,9 @@ from pathlib import Path
 import pytest
 from redis.cluster import RedisCluster
 
+from tests.docs.pages import PAGES, blocks
 from tests.harness.certs import Pki
+from tests.harness.cli import program
 from tests.harness.marked import wait_until
 from tests.harness.servers import Servers
 
@@ -215,3 +217,35 @@ def test_the_container_has_tls_a_password_and_a_health_check_that_sees_an_outage
             assert health() == 0
     finally:
         run(ENGINE, "rm", "--force", container)
+
+
+def paste(page: str, marker: str, folder: Path, image: str = "") -> str:
+    """Run the block of a page that contains `marker`, on this engine, and return its output."""
+    [script] = [block for block in blocks(PAGES[page], "sh") if marker in block]
+    if ENGINE == "podman":  # engine.sh has given it a network of its own, which lacks Docker's bridge
+        run("ip", "address", "replace", "172.17.0.1/32", "dev", "lo")
+        program(folder / "docker", 'exec podman "$@"')
+    program(folder / "clusterboot", f'exec "{sys.executable}" -m clusterboot "$@"')
+    return run("sh", "-ec", f'cd {folder}; PATH="{folder}:$PATH"\n{script.replace("IMAGE", image)}')
+
+
+def test_one_container_per_node_forms_a_cluster_as_the_page_says(tmp_path: Path) -> None:
+    try:
+        assert "● Ready in" in paste("docker", "--cluster-announce-ip $HOST_IP", tmp_path)
+        write_and_read()
+    finally:
+        run(ENGINE, "rm", "--force", "node-7001", "node-7002", "node-7003")
+
+
+def test_an_application_in_a_container_uses_a_test_cluster_on_the_host(tmp_path: Path) -> None:
+    run(ENGINE, "build", "--tag", IMAGE, ".")
+    (tmp_path / "application.py").write_text(
+        "import os, redis\n"
+        "client = redis.RedisCluster.from_url(os.environ['REDIS_URL'])\n"
+        "print(sum(client.set(f'key-{number}', number) for number in range(100)))\n"
+    )
+    (tmp_path / "application.py").chmod(0o644)
+    application = (
+        f"-v {tmp_path}/application.py:/application.py:ro --entrypoint python3 {IMAGE} /application.py"
+    )
+    assert paste("ci", "cluster-announce-ip", tmp_path, image=application) == "100\n"
