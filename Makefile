@@ -4,6 +4,8 @@
 # make test-all also runs the slow tests, which make test-slow runs alone.
 # make test-turn runs the slow tests as CI does, most of them on only one of their server versions.
 # make clients changes clusters while ioredis, node-redis and GLIDE use them. It needs Node.js and npm.
+# make readme follows the README from a clone and from the wheel, and runs each command. It uses ports 7001-7006.
+# make newest-python does that with the wheel on the newest Python, and runs the fast tests there.
 # The rest: make redis-py (the client with the oldest redis-py), make containers (Docker Compose and the image),
 # make soak (the long tests, more kinds of servers, and make mutants), make bench (the benchmarks), make pictures
 # (for the docs), make package (the package, and every way to install it), make workflows (actionlint, which
@@ -17,15 +19,18 @@ PYTEST := $(BIN)/python -m pytest
 FEW_EXAMPLES := 10
 # Three at a time keep two cores busy. More only starve the servers, whose timeouts are short in tests.
 WORKERS := 3
+FAST_TESTS := -m "not slow and not soak" -n 3 --dist worksteal
 SLOW_TESTS := $(PYTEST) -m "(slow or hypothesis) and not soak" -n $(WORKERS) --dist worksteal
 # As in pyproject.toml.
 OLDEST_REDIS_PY := 6.2
+
+NEWEST := $(VENV)/newest
 
 # If it is set, every process that the tests start recompiles all modules.
 unexport PYTHONDONTWRITEBYTECODE
 
 .PHONY: demo test fast-tests test-slow test-all test-turn check redis-py clients containers soak mutants bench
-.PHONY: pictures package workflows format schema clean
+.PHONY: pictures package readme newest-python workflows format schema clean
 
 demo: $(VENV)/.installed
 	@sh examples/demo.sh $(BIN)/clusterboot topologies/local.yaml
@@ -35,7 +40,7 @@ test: $(VENV)/.developing $(VENV)/.servers
 	@$(MAKE) --no-print-directory --jobs=2 check fast-tests
 
 fast-tests: $(VENV)/.compiled
-	CLUSTERBOOT_TEST_EXAMPLES=$(FEW_EXAMPLES) $(PYTEST) -m "not slow and not soak" -n 3 --dist worksteal
+	CLUSTERBOOT_TEST_EXAMPLES=$(FEW_EXAMPLES) $(PYTEST) $(FAST_TESTS)
 
 test-slow: $(VENV)/.servers
 	$(SLOW_TESTS)
@@ -86,6 +91,15 @@ package: $(VENV)/.packaging
 	$(BIN)/python -m build
 	$(BIN)/python -m twine check --strict dist/*
 	$(PYTEST) -n $(WORKERS) tests/package/checks.py
+
+readme: $(VENV)/.developing
+	$(PYTEST) tests/package/readme.py
+
+newest-python: $(VENV)/.servers
+	sh tests/package/newest-python.sh $(NEWEST)
+	ln -s $(abspath $(VENV))/servers $(NEWEST)/env/servers
+	$(NEWEST)/env/bin/python -m pytest tests/package/readme.py -k wheel
+	CLUSTERBOOT_TEST_EXAMPLES=$(FEW_EXAMPLES) $(NEWEST)/env/bin/python -m pytest $(FAST_TESTS)
 
 workflows: $(VENV)/.actionlint
 	$(VENV)/actionlint/bin/actionlint .github/workflows/*.yml

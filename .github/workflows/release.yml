@@ -13,13 +13,15 @@ jobs:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.13"
+          python-version: "3.x"
+          check-latest: true
       - uses: actions/setup-node@v4
         with:
           node-version: "20"
       - name: The tag is the version
         run: grep -qx "__version__ = \"${GITHUB_REF_NAME#v}\"" clusterboot/__init__.py
       - run: make clients
+      - run: make readme
       - run: make package
       - uses: actions/upload-artifact@v4
         with:

@@ -18,7 +18,7 @@ from pathlib import Path
 import pytest
 
 from clusterboot import __version__
-from tests.docs.pages import INSTALL, PAGES, README, TEXTS, blocks
+from tests.docs.pages import INSTALL, PAGES, TEXTS, blocks
 from tests.harness.cli import ROOT, program
 
 PYTHON = Path(sys.base_prefix, "bin")
@@ -80,14 +80,6 @@ def environment(folder: Path) -> dict[str, str]:
         if not script.is_symlink():  # scripts name the path of their environment
             script.write_text(script.read_text().replace(original, str(folder)))
     return {"PATH": f"{folder}/env/bin:{PYTHON}:/usr/bin:/bin"}
-
-
-def test_the_readme_from_its_first_command_to_a_cluster(repository: Path, tmp_path: Path) -> None:
-    first, second, *_ = blocks(README, "sh")
-    run(f"git clone -q {repository} clone", tmp_path)
-    output = run(f"{first}\n{second}", tmp_path / "clone")
-    assert "● Ready in " in output
-    assert output.splitlines()[-1].startswith("6 spawned servers stopped, ")
 
 
 def commands() -> list[tuple[str, str]]:
