@@ -106,7 +106,7 @@ def test_every_command_has_the_options_that_the_pages_use_and_can_be_pasted_into
         for block in blocks(text, "(?:sh|console)"):
             # At a zsh prompt, as on macOS, `#` does not start a comment, so the words after it are arguments.
             assert not re.search(r"(?:^|\s)#", block.removeprefix("#!/bin/sh"), re.MULTILINE), page
-            for line in called.findall(block):
+            for line in called.findall(block.replace("\\\n", "")):
                 words = shlex.split(line)
                 [name] = [word for word in words if word in COMMANDS] or ["up"]
                 options = {word.partition("=")[0] for word in words if word.startswith("-")}
