@@ -12,7 +12,7 @@ import ssl
 from collections.abc import Mapping
 from pathlib import Path
 
-from clusterboot.base.addresses import is_loopback
+from clusterboot.base.addresses import is_ip_address, is_loopback
 from clusterboot.base.causes import Cause
 from clusterboot.base.command_lines import STATUS
 from clusterboot.base.wording import join_few, join_words
@@ -186,15 +186,21 @@ def is_wrong_name(error: BaseException) -> bool:
 def wrong_name_problem(node: Node, tls: Tls, certificate: Certificate | None) -> Problem:
     """Return the problem for an error that `is_wrong_name`. `certificate` is None if it could not be read."""
     expected = tls.server_name or node.host
-    names = [*certificate.hostnames, *sorted(certificate.addresses)] if certificate else []
-    only_for = f", only for {join_few(names)}" if names else ""
-    if tls.server_name:
-        advice = "set tls.server_name to a name that all nodes' certificates have"
+    names: list[str] = []
+    if certificate:
+        # An IP address in place of a hostname matches nothing, not even that address.
+        names += [name for name in certificate.hostnames if not is_ip_address(name)]
+        names += sorted(certificate.addresses)
+    entry = f"IP:{expected}" if is_ip_address(expected) else f"DNS:{expected}"
+    reissue = f"reissue the certificate with {entry} in subjectAltName"
+    if not names:
+        hint = reissue
+    elif tls.server_name:
+        hint = f"set tls.server_name to a name that all nodes' certificates have, or {reissue}"
     else:
-        advice = (
-            "list the node by a name in its certificate, or set tls.server_name to one that all nodes share"
-        )
-    hint = f"{advice}, or reissue the certificate with {expected} in subjectAltName"
+        hint = "list the node by a name in its certificate, or set tls.server_name to one that all nodes "
+        hint += f"share, or {reissue}"
+    only_for = f", only for {join_few(names)}" if names else ""
     text = f"presents a certificate that is not valid for {expected}{only_for}."
     return _problem("tls-wrong-name", text, node, hint)
 

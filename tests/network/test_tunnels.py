@@ -21,9 +21,9 @@ NODE_ITSELF = "in a container or behind a tunnel, 127.0.0.1 is the node itself"
 
 
 @contextmanager
-def forwarded(hosts: Hosts, addresses: Sequence[str], via: int | str = "console") -> Iterator[list[str]]:
-    """Yield a loopback address on the host `via` for each of `addresses`."""
-    with hosts.inside(via), Distance(addresses, seconds=0) as tunnel:
+def forwarded(hosts: Hosts, addresses: Sequence[str], ports: Sequence[int] = ()) -> Iterator[list[str]]:
+    """Yield a loopback address on the console for each of `addresses`, at `ports` or else at free ports."""
+    with hosts.inside(), Distance(addresses, seconds=0, ports=ports) as tunnel:
         yield tunnel.addresses
 
 
@@ -45,7 +45,7 @@ def test_separate_hosts_behind_loopback_meet_once_they_announce_their_addresses(
         [problem] = [error for error in errors if error["code"] != "out-of-time"]
         assert problem["code"] == code
         assert NODE_ITSELF in f"{problem['message']} {problem['hint']}"
-        assert "set cluster-announce-ip on each node" in problem["hint"]
+        assert "Set cluster-announce-ip to that address" in problem["hint"]
         assert word_count(problem) <= MAX_WORDS
         announce_hosts(hosts)
         hosts.clusterboot("up", file)
@@ -59,7 +59,7 @@ def test_nodes_that_announce_a_name_meet_once_the_topology_has_their_addresses()
     extra = {index: ["--cluster-announce-ip", name] for index, name in enumerate(names)}
     with (
         Hosts(need("redis70"), 3, ports=PORTS, extra=extra) as hosts,
-        forwarded(hosts, hosts.addresses) as nodes,
+        forwarded(hosts, hosts.addresses, PORTS) as nodes,
     ):
 
         def up(file, status):
@@ -89,7 +89,7 @@ def test_with_tls_separate_hosts_are_not_blamed_for_their_certificates(tmp_path)
             (ip, port + bus) for ip, port in zip(hosts.ips, PORTS, strict=True) for bus in (0, 10000)
         ]
         addresses = [f"{ip}:{port}" for ip, port in published]
-        with hosts.inside(), Distance(addresses, seconds=0, ports=[port for _, port in published]):
+        with forwarded(hosts, addresses, [port for _, port in published]):
             file = hosts.file(nodes=["127.0.0.1:7001-7003"], tls={"ca": str(pki.ca)})
             outcome = hosts.clusterboot("up", file, "-o", "json", exit=4)
             assert outcome.codes() == ["out-of-time", "loopback-unreachable"]

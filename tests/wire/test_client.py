@@ -17,13 +17,14 @@ import redis.exceptions
 from redis.exceptions import RedisError
 
 from clusterboot.base.addresses import BUS_OFFSET
+from clusterboot.base.x509 import Certificate
 from clusterboot.errors import Exit, Kind, NodeFailed
 from clusterboot.topology import Announce, Auth, Credential, Node, RetireEntry, Secret, Tls, Topology
 from clusterboot.wire import resolve
 from clusterboot.wire.ask import Pacing, poll_while
 from clusterboot.wire.client import Fleet
 from clusterboot.wire.connection import exchange
-from clusterboot.wire.failures import explain_failure, login_problem
+from clusterboot.wire.failures import explain_failure, login_problem, wrong_name_problem
 from clusterboot.wire.open_files import raise_nofile_limit
 from clusterboot.wire.replies import FilteredCommand, Login, Rejected, Reply
 from clusterboot.wire.replies import explain_reply as explain_reply
@@ -421,3 +422,25 @@ def test_a_node_that_is_announced_under_a_name_is_met_at_an_address(
         return
     announced = asyncio.run(resolving).nodes[0].announce
     assert announced.host == expected
+
+
+REISSUE = "reissue the certificate with IP:10.0.0.1 in subjectAltName"
+
+
+@pytest.mark.parametrize(
+    ("certificate", "ending", "hint"),
+    [
+        (
+            Certificate(b"ca", hostnames=("redis-1", "*.redis.svc"), addresses=frozenset({"10.0.0.9"})),
+            ", only for redis-1, *.redis.svc and 10.0.0.9.",
+            "list the node by a name in its certificate, or set tls.server_name to one that all nodes share, "
+            f"or {REISSUE}",
+        ),
+        pytest.param(Certificate(b"ca", hostnames=("10.0.0.1",)), ".", REISSUE, id="an IP as common name"),
+        pytest.param(None, ".", REISSUE, id="not read"),
+    ],
+)
+def test_a_certificate_with_the_wrong_name_shows_its_names(certificate, ending, hint) -> None:
+    problem = wrong_name_problem(node("a", host="10.0.0.1"), Tls(), certificate)
+    assert problem.message == f"a presents a certificate that is not valid for 10.0.0.1{ending}"
+    assert problem.hint == hint

@@ -30,7 +30,7 @@ from clusterboot.core.diagnosis.bus import (
     peers_of,
 )
 from clusterboot.core.nodes.addressing import ANNOUNCE_IP
-from clusterboot.errors import Lasting, Problem, Remedy
+from clusterboot.errors import Lasting, Problem
 
 _CLEAREST_FIRST: tuple[GapKind, ...] = ("handshake", "noaddr", "fail", "fail?", "down", "one-sided", "met")
 
@@ -154,24 +154,29 @@ def announced_address_problem(bus: BusView, gaps: Sequence[Gap], evidence: Evide
         f"clusterboot reached it at {Endpoint(view.ip, node.port)}: {symptom}."
     )
     if other_peers:
-        message += f" The same goes for {join_few(other_peers)}."
-    problem = bus_problem("announced-unreachable", message, name, **_announce_remedy(bus, gaps, evidence))
-    return problem.with_remarks(f"if {address.host} is correct, instead {open_ports_step(bus)}")
+        message += f" {with_verb(other_peers, 'has')} the same problem."
+    advice, commands = _announce_advice(bus, gaps)
+    hint = f"{advice} (or, if {address.host} is correct, {open_ports_step(bus)}); {evidence.rerun}"
+    return bus_problem("announced-unreachable", message, name, hint=hint, commands=commands)
 
 
-def _announce_remedy(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Remedy:
-    """Return the remedy for the peers of `gaps`, and for unreached nodes that also announce another host."""
+def _announce_advice(bus: BusView, gaps: Sequence[Gap]) -> tuple[str, tuple[str, ...]]:
+    """Return advice and commands for the peers of `gaps`, and for unreached nodes with the same mistake."""
     expected = {name: bus.bus_endpoint(name).host for name in bus.unreached_nodes()}
     suspect_hosts = {name: host for name, host in expected.items() if host != bus.views[name].ip}
     suspect_hosts |= {gap.peer: gap.address.host for gap in gaps}
     names = [name for name in bus.names if name in suspect_hosts]
-    who = "each node" if names == bus.names else join_words(names)
+    who = each_node_or_names(bus, names)
     if all(_can_announce_reached_ip(bus, name, suspect_hosts[name]) for name in names):
-        advice = f"make {who} announce the address that clusterboot used, also in the config file"
         commands = config_set_lines({name: {ANNOUNCE_IP: bus.views[name].ip} for name in names})
-        return {"hint": f"{advice}; {evidence.rerun}", "commands": commands}
+        return f"make {who} announce the address that clusterboot used, also in the config file", commands
     advice = f"set {ANNOUNCE_IP} (and -port, -bus-port) on {who} to an address that all nodes can reach"
-    return {"hint": f"{advice}, and set 'announce' in the topology to match; {evidence.rerun}"}
+    return f"{advice}, and set 'announce' in the topology to match", ()
+
+
+def each_node_or_names(bus: BusView, names: Sequence[str]) -> str:
+    """Return the nodes that a hint is about."""
+    return "each node" if len(names) == len(bus.names) else join_few(names)
 
 
 def _can_announce_reached_ip(bus: BusView, name: str, wrong_host: str) -> bool:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 
+from clusterboot.base.addresses import is_loopback_address
 from clusterboot.core.diagnosis import bus_tls, certificates, gap_problems, loopback, wrong_address
 from clusterboot.core.diagnosis.bus import BusView, Evidence, Gap, gaps_by_peer, peers_of
 from clusterboot.core.nodes.ports import bus_has_tls
@@ -93,16 +94,23 @@ def _separate_loopbacks(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -
         yield loopback.loopback_problem(bus, failed[0], evidence), failed
 
 
-def _only_bus_port_is_closed(bus: BusView, gap: Gap, evidence: Evidence) -> bool:
-    """Whether the peer's announced address is right: this machine reaches the client port there."""
-    return (
-        evidence.ports.get(bus.client_endpoint(gap)) == "open" and evidence.ports.get(gap.address) != "open"
-    )
+def _only_bus_ports_are_closed(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> bool:
+    """Whether this machine reaches a peer's client port at its announced address, but not its bus port.
+
+    That address is then right. One such peer stands for all, because only a sample of them is probed.
+    """
+    for gap in gaps:
+        client_port_answers = evidence.ports.get(bus.client_endpoint(gap)) == "open"
+        bus_port_is_closed = evidence.ports.get(gap.address, "open") != "open"
+        # A probe of a loopback address says nothing about what another node finds there.
+        if client_port_answers and bus_port_is_closed and not is_loopback_address(gap.address.host):
+            return True
+    return False
 
 
 def _mapped_ports(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Iterator[Explanation]:
-    candidates = (gap for gap in gaps if wrong_address.is_port_mapped(bus, gap))
-    if mapped := [gap for gap in candidates if not _only_bus_port_is_closed(bus, gap, evidence)]:
+    mapped = [gap for gap in gaps if wrong_address.is_port_mapped(bus, gap)]
+    if mapped and not _only_bus_ports_are_closed(bus, mapped, evidence):
         yield wrong_address.mapped_port_problem(bus, mapped, evidence), mapped
 
 
@@ -130,9 +138,10 @@ def _announced_address(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) ->
     elsewhere: list[Gap] = []
     for name, group in gaps_by_peer(gaps).items():
         is_dialed_at_other_host = all(gap.address.host != bus.views[name].ip for gap in group)
-        if is_dialed_at_other_host and not _only_bus_port_is_closed(bus, group[0], evidence):
+        works_for_others = bus.is_seen(name) and group[0].address == bus.bus_endpoint(name)
+        if is_dialed_at_other_host and not works_for_others:
             elsewhere += group
-    if elsewhere:
+    if elsewhere and not _only_bus_ports_are_closed(bus, elsewhere, evidence):
         peers = set(peers_of(elsewhere))
         explained = [gap for gap in gaps if gap.node in peers or gap.peer in peers]
         yield gap_problems.announced_address_problem(bus, elsewhere, evidence), explained

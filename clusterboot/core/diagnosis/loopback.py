@@ -52,14 +52,16 @@ def loopback_problem(bus: BusView, gap: Gap, evidence: Evidence) -> Problem:
     cause = f"in a container or behind a tunnel, {host} is the node itself"
     message = f"{gap.node} cannot meet {gap.peer} at {host}: {cause}."
     view = bus.views[gap.peer]
-    if announced_name := _announced_name(view):
+    announced_name = _announced_name(view)
+    is_mapped = any(bus.views[name].me.port != bus.nodes[name].port for name in bus.names)
+    if announced_name and not is_mapped:
         entry = f"{{host: {host}, port: {bus.nodes[view.name].port}, announce: {{host: IP}}}}"
         advice = (
             f"set announce.host for each node in the topology, as in {entry}, where IP is the address of "
-            f"{announced_name} as the nodes resolve it (clients must resolve that name too)"
+            f"{announced_name} as the nodes resolve it. The bus ports must be published there, and clients "
+            "must resolve that name"
         )
     else:
-        is_mapped = any(bus.views[name].me.port != bus.nodes[name].port for name in bus.names)
         advice = host_address_advice(view, other_ports=is_mapped)
     hint = f"{advice}; {evidence.rerun}"
     return bus_problem("loopback-unreachable", message, node=gap.peer, peer=gap.node, hint=hint)

@@ -24,6 +24,7 @@ from clusterboot.base.wording import inflect, it_or_them, join_few, join_words, 
 from clusterboot.core.diagnosis.bus import BusView, Evidence, Gap, bus_problem, nodes_of, peers_of
 from clusterboot.core.diagnosis.gap_problems import (
     cannot_reach_phrase,
+    each_node_or_names,
     is_handshake_stuck,
     join_reached_addresses,
     open_ports_step,
@@ -231,7 +232,7 @@ def wrong_bus_port_problem(bus: BusView, gaps: Sequence[Gap], evidence: Evidence
         f"Its real bus port is {real.port}."
     )
     if other_peers:
-        message += f" The same goes for {join_few(other_peers)}."
+        message += f" {with_verb(other_peers, 'announces')} a wrong bus port too."
     suspects = {name, *other_peers, *bus.unreached_nodes()}
     names = [other for other in bus.names if other in suspects and _real_bus_address(bus, other)]
     remedy = _real_bus_port_remedy(bus, names, evidence)
@@ -239,12 +240,12 @@ def wrong_bus_port_problem(bus: BusView, gaps: Sequence[Gap], evidence: Evidence
 
 
 def _real_bus_port_remedy(bus: BusView, names: Sequence[str], evidence: Evidence) -> Remedy:
-    who = "each node" if names == bus.names else join_words(names)
+    who = each_node_or_names(bus, names)
     remove = f"remove {ANNOUNCE_BUS_PORT} from the config file of {who}"
     views = [bus.views[name] for name in names]
     if any(view.kind == "redis" and view.version.major < 7 for view in views):
         # These versions apply their own announced port only at startup (clusterInit).
-        restart = f"run 'SHUTDOWN SAVE' on {who}, and start {it_or_them(names)} again"
+        restart = f"restart {who}, one node at a time: run 'SHUTDOWN SAVE', and start the server again"
         return {"server_steps": join_steps(remove, restart), "hint": evidence.rerun.removeprefix("then ")}
     return {
         "server_steps": remove,

@@ -364,13 +364,14 @@ def host_address_advice(view: View, *, other_ports: bool) -> str:
 
     `other_ports` means that clusterboot reaches the nodes at other ports than those that they announce.
     """
+    # The ports come first, because nodes that announce an address where they do not listen lose their links.
     advice = (
-        f"set {ANNOUNCE_IP} on each node, also in its configuration, to its host's network address. For "
-        "containers, publish the client and bus ports on that address"
+        "make each node's client and bus ports reachable at its host's network address (published ports, or "
+        f"'bind'). Set {ANNOUNCE_IP} to that address, also in the configuration"
     )
     if not other_ports:
         return advice
-    advice += f", and set {setting_name(ANNOUNCE_PORT, view)} and {ANNOUNCE_BUS_PORT} to the published ports"
+    advice += f", and {setting_name(ANNOUNCE_PORT, view)} and {ANNOUNCE_BUS_PORT} to any published ports"
     if view.kind == "redis" and view.version.major == 6:
         advice += ", which needs a restart"  # clusterInit applies these ports to the node's own line
     return advice

@@ -114,7 +114,7 @@ def test_up_reconnects_nodes_that_were_started_again_at_new_addresses() -> None:
     # If a MEET at the new address has not helped, the old address is the cause.
     problems = diagnosed(after, met=[("a", "b")])
     assert [code for code, _ in problems] == ["announced-unreachable"]
-    assert problems[0][1].endswith(" The same goes for b and c.")
+    assert problems[0][1].endswith(" b and c have the same problem.")
     assert (
         "at 10.0.0.1:16379, the address that the other nodes have for it, although clusterboot"
         in problems[0][1]

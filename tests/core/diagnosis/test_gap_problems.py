@@ -92,9 +92,9 @@ def test_the_commands_that_correct_announced_addresses_include_the_hub() -> None
     [problem] = problems_of(announcing_inner_addresses(lonely_hub(3)), met=[("a", "b"), ("a", "c")])
     assert problem.message.startswith("a cannot reach b at 10.0.0.2:16379, the address that it announces")
     assert problem.advice == (
-        "make each node announce the address that clusterboot used, also in the config file; then rerun the "
-        "same command; if 10.0.0.2 is correct, instead open the bus port (TCP 16379) between all nodes, in "
-        "both directions"
+        "make each node announce the address that clusterboot used, also in the config file (or, if 10.0.0.2 "
+        "is correct, open the bus port (TCP 16379) between all nodes, in both directions); then rerun the "
+        "same command"
     )
     assert problem.commands == tuple(
         f"clusterboot call TOPOLOGY --node {name} -- CONFIG SET cluster-announce-ip 10.0.1.{number}"
@@ -116,6 +116,20 @@ def test_an_announced_address_is_right_if_only_its_bus_port_is_closed(client_por
     assert problem.code == code
 
 
+def test_one_probed_node_with_only_a_closed_bus_port_stands_for_all() -> None:
+    evidence = Evidence(ports={Endpoint("10.0.0.2", 6379): "open", B: "silent"})
+    problems = problems_of(announcing_inner_addresses(lonely_hub(4)), evidence)
+    assert {(problem.code, problem.commands) for problem in problems} == {("bus-unreachable", ())}
+
+
+def test_a_node_that_is_cut_off_does_not_discredit_the_addresses_of_the_others() -> None:
+    nodes = views(3, a={"c": "fail"}, b={"c": "fail"}, c=missing_all("c", 3, "fail?"))
+    [problem] = problems_of(announcing_inner_addresses(nodes))
+    assert problem.commands == (
+        "clusterboot call TOPOLOGY --node c -- CONFIG SET cluster-announce-ip 10.0.1.3",
+    )
+
+
 def test_an_announced_address_that_works_is_not_corrected() -> None:
     [problem] = problems_of(announcing_inner_addresses(without_b()), met=[("a", "b")])
     assert problem.commands == (
@@ -129,7 +143,7 @@ def test_the_command_that_corrects_announced_bus_ports_includes_the_hub() -> Non
         config = {**view.config, "cluster-announce-bus-port": "29999"}
         nodes[name] = replace(view, config=config, info={**view.info, "redis_version": "7.0.15"})
     [problem] = problems_of(nodes, Evidence(ports={B: "open", C: "open"}))
-    assert problem.message.endswith("Its real bus port is 16379. The same goes for c.")
+    assert problem.message.endswith("Its real bus port is 16379. c announces a wrong bus port too.")
     assert problem.commands == (
         "clusterboot call TOPOLOGY --node a --node b --node c -- CONFIG SET cluster-announce-bus-port 0",
     )

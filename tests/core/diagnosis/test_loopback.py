@@ -34,8 +34,9 @@ def test_the_step_is_to_announce_the_address_of_the_host(announced):
         "a cannot meet b at 127.0.0.2: in a container or behind a tunnel, 127.0.0.2 is the node itself."
     )
     assert problem.hint == (
-        "set cluster-announce-ip on each node, also in its configuration, to its host's network address. For "
-        "containers, publish the client and bus ports on that address; then rerun the same command"
+        "make each node's client and bus ports reachable at its host's network address (published ports, or "
+        "'bind'). Set cluster-announce-ip to that address, also in the configuration; then rerun the same "
+        "command"
     )
     assert problem.commands == (), "no address is guessed"
 
@@ -44,15 +45,18 @@ def test_for_an_announced_name_the_step_is_in_the_topology():
     [problem] = problems_of(at_loopback(announced="host.docker.internal"))
     assert problem.hint == (
         "set announce.host for each node in the topology, as in {host: 127.0.0.2, port: 6379, "
-        "announce: {host: IP}}, where IP is the address of host.docker.internal as the nodes resolve it "
-        "(clients must resolve that name too); then rerun the same command"
+        "announce: {host: IP}}, where IP is the address of host.docker.internal as the nodes resolve it. "
+        "The bus ports must be published there, and clients must resolve that name; then rerun the same "
+        "command"
     )
 
 
-def test_nodes_with_other_ports_inside_must_announce_those_too():
-    nodes = Views({name: relist(view, lambda _: True, port=7000) for name, view in at_loopback().items()})
+@pytest.mark.parametrize("announced", ["", "host.docker.internal"])
+def test_nodes_with_other_ports_inside_must_announce_those_too(announced):
+    containers = at_loopback(announced=announced)
+    nodes = Views({name: relist(view, lambda _: True, port=7000) for name, view in containers.items()})
     [problem] = problems_of(nodes)
-    assert "set cluster-announce-port and cluster-announce-bus-port to the published ports" in problem.hint
+    assert "cluster-announce-port and cluster-announce-bus-port to any published ports" in problem.hint
 
 
 def test_two_nodes_in_one_container_do_not_hide_the_cause():
@@ -85,7 +89,9 @@ def test_nodes_that_were_reached_at_network_addresses_are_told_to_announce_those
             for name, view in at_loopback().items()
         }
     )
-    [problem] = problems_of(nodes)
+    # This machine finds a published client port at that loopback address, which proves nothing.
+    evidence = Evidence(ports={Endpoint("127.0.0.2", 6379): "open", BUS_OF_B: "refused"})
+    [problem] = problems_of(nodes, evidence)
     assert (problem.code, len(problem.commands)) == ("announced-unreachable", 3)
 
 

@@ -193,9 +193,9 @@ def test_nodes_that_announce_the_same_address_are_refused(name: str) -> None:
 @pytest.mark.parametrize(
     ("version", "other_ports", "ending"),
     [
-        ("6.2.14", False, "bus ports on that address"),
-        ("6.2.14", True, "to the published ports, which needs a restart"),
-        ("7.0.15", True, "to the published ports"),
+        ("6.2.14", False, "also in the configuration"),
+        ("6.2.14", True, "to any published ports, which needs a restart"),
+        ("7.0.15", True, "to any published ports"),
     ],
 )
 def test_redis_6_2_needs_a_restart_only_to_announce_other_ports(version, other_ports, ending) -> None:
