@@ -89,7 +89,8 @@ def test_a_reset_asks_at_a_terminal(any_nodes: Take) -> None:
     ):
         assert two.changes() == {}
         ended, output = answered("down", file, "--reset", prompt="[y/n]", text=text)
-        assert question in " ".join(output.split())
+        # The terminal may wrap a long path anywhere.
+        assert question.replace(" ", "") in "".join(output.split())
         assert (ended, message in output) == (status, True), output
     assert two.changes() != {}
 

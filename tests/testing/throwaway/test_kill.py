@@ -9,6 +9,7 @@ import select
 import signal
 import sys
 import time
+import warnings
 from collections.abc import Callable
 from operator import itemgetter
 
@@ -117,7 +118,9 @@ class Terminal:
 
     def __init__(self, *args: str) -> None:
         self.mark = new_mark()
-        self.pid, self.screen = pty.fork()
+        # Since Python 3.12, forking beside other threads causes a warning. This child only calls exec.
+        with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
+            self.pid, self.screen = pty.fork()
         if self.pid == 0:
             path = os.pathsep.join(filter(None, (str(ROOT), os.environ.get("PYTHONPATH"))))
             env = {**os.environ, "PYTHONPATH": path, **self.mark}
