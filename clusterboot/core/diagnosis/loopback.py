@@ -15,7 +15,7 @@ from clusterboot.base.addresses import is_ip_address, is_loopback, is_loopback_a
 from clusterboot.core.diagnosis.bus import BusView, Evidence, Gap, bus_problem
 from clusterboot.core.diagnosis.certificates import may_be_distrust
 from clusterboot.core.diagnosis.gap_problems import is_established
-from clusterboot.core.nodes.addressing import ANNOUNCE_IP, host_address_advice
+from clusterboot.core.nodes.addressing import ANNOUNCE_IP, host_address_advice, loopback_cause
 from clusterboot.core.nodes.views import View
 from clusterboot.errors import Problem
 
@@ -33,24 +33,29 @@ def failed_loopback_meets(bus: BusView, gaps: Sequence[Gap], evidence: Evidence)
     for gap in at_loopback:
         # Nodes of one group already meet over loopback, so a link between them is only late.
         shares_loopback = gap.peer in group_by_name[gap.node] or is_established(gap, evidence)
-        may_be_certificate = may_be_distrust(bus, gap, evidence) and not _are_apart(gap, evidence)
+        may_be_certificate = may_be_distrust(bus, gap, evidence) and not _in_separate_containers(
+            gap, evidence
+        )
         if not shares_loopback and not may_be_certificate:
             failed.append(gap)
     return failed
 
 
-def _are_apart(gap: Gap, evidence: Evidence) -> bool:
-    """Whether both nodes are known to have a network address of their own, as separate containers do."""
-    ips = {evidence.local_ips.get(gap.node), evidence.local_ips.get(gap.peer)}
-    network_ips = [ip for ip in ips if ip and not is_loopback_address(ip)]
-    return len(network_ips) == 2
+def _in_separate_containers(gap: Gap, evidence: Evidence) -> bool:
+    """Whether clusterboot's connections to the two nodes arrived at different network addresses."""
+    node_ip = evidence.local_ips.get(gap.node)
+    peer_ip = evidence.local_ips.get(gap.peer)
+    if node_ip is None or peer_ip is None:
+        return False
+    if is_loopback_address(node_ip) or is_loopback_address(peer_ip):
+        return False
+    return node_ip != peer_ip
 
 
 def loopback_problem(bus: BusView, gap: Gap, evidence: Evidence) -> Problem:
     """Return the problem for all `failed_loopback_meets`, with `gap` as the example."""
     host = gap.address.host
-    cause = f"in a container or behind a tunnel, {host} is the node itself"
-    message = f"{gap.node} cannot meet {gap.peer} at {host}: {cause}."
+    message = f"{gap.node} cannot meet {gap.peer} at {host}: {loopback_cause(host)}."
     view = bus.views[gap.peer]
     announced_name = _announced_name(view)
     is_mapped = any(bus.views[name].me.port != bus.nodes[name].port for name in bus.names)

@@ -354,15 +354,20 @@ def _unique_address_remedy(nodes: Sequence[Node], settings: Sequence[str], views
         published = {node.name: ip_settings[node.name] | _topology_ports(node) for node in nodes}
         commands = config_set_lines(published)
         return {"hint": _ANNOUNCE_HINT, "commands": commands, "server_steps": PUBLISH_BUS_PORTS}
-    cause = f"in a container or behind a tunnel, {view.ip} is the node itself"
     advice = host_address_advice(view, other_ports=True)
-    return {"hint": f"{cause}, so {advice}; then rerun the same command"}
+    return {"hint": f"{loopback_cause(view.ip)}, so {advice}; then rerun the same command"}
+
+
+def loopback_cause(host: str) -> str:
+    """Return why nodes may not reach each other at the loopback address `host`."""
+    return f"in a container or behind a tunnel, {host} is the node itself"
 
 
 def host_address_advice(view: View, *, other_ports: bool) -> str:
-    """Return the advice for nodes like that of `view`, which cannot reach each other at a loopback address.
+    """Return the advice for nodes that cannot reach each other at a loopback address.
 
-    `other_ports` means that clusterboot reaches the nodes at other ports than those that they announce.
+    `view` is one of these nodes. `other_ports` means that they announce different ports from the ones that
+    clusterboot connects to.
     """
     # The ports come first, because nodes that announce an address where they do not listen lose their links.
     advice = (
@@ -373,7 +378,8 @@ def host_address_advice(view: View, *, other_ports: bool) -> str:
         return advice
     advice += f", and {setting_name(ANNOUNCE_PORT, view)} and {ANNOUNCE_BUS_PORT} to any published ports"
     if view.kind == "redis" and view.version.major == 6:
-        advice += ", which needs a restart"  # clusterInit applies these ports to the node's own line
+        # Redis 6.2 applies its own announced ports only at startup (clusterInit).
+        advice += " (restart with 'SHUTDOWN SAVE')"
     return advice
 
 

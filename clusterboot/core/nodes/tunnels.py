@@ -15,7 +15,7 @@ from clusterboot.errors import Problem
 _OUT_OF_REACH = Cause.TIMED_OUT | Cause.NO_ROUTE | Cause.UNRESOLVED
 _HINT = (
     "run clusterboot inside the cluster's network, or forward a port to every node and list those ports in a "
-    "topology file"
+    "topology file. If this machine is already in that network, check the firewalls"
 )
 
 
@@ -33,9 +33,9 @@ def with_tunnel_advice(problem: Problem, views: Views) -> Problem:
         return problem
     state = "ok" if view.state_ok else "fail"
     message = (
-        f"{problem.node} cannot be reached from this machine, but {view.name} sees it, and looks like a "
-        f"tunnel or a published port. That node reports cluster_state:{state}, and sees "
-        f"{len(healthy_addresses)} of {count_of(len(others), 'other node')}."
+        f"{problem.node} cannot be reached from this machine, and {view.name} looks like a tunnel or a "
+        f"published port. The node behind it reports cluster_state:{state}, and sees "
+        f"{len(healthy_addresses)} of {count_of(len(others), 'other node')}, including this one."
     )
     # That warning would advise replacing the only address that works.
     hides = problem.hides | {"topology-loopback-mixed"}

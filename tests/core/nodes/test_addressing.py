@@ -194,7 +194,7 @@ def test_nodes_that_announce_the_same_address_are_refused(name: str) -> None:
     ("version", "other_ports", "ending"),
     [
         ("6.2.14", False, "also in the configuration"),
-        ("6.2.14", True, "to any published ports, which needs a restart"),
+        ("6.2.14", True, "to any published ports (restart with 'SHUTDOWN SAVE')"),
         ("7.0.15", True, "to any published ports"),
     ],
 )

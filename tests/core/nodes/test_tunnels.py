@@ -24,12 +24,13 @@ def test_the_message_says_what_the_forwarded_node_sees():
     problem = with_tunnel_advice(node_problem("unreachable", "no route.", B), only_a(c="fail"))
     assert (problem.code, problem.node) == ("unreachable", B)
     assert problem.message == (
-        "10.0.0.2:6379 cannot be reached from this machine, but localhost:6379 sees it, and looks like a "
-        "tunnel or a published port. That node reports cluster_state:ok, and sees 1 of 2 other nodes."
+        "10.0.0.2:6379 cannot be reached from this machine, and localhost:6379 looks like a tunnel or a "
+        "published port. The node behind it reports cluster_state:ok, and sees 1 of 2 other nodes, including "
+        "this one."
     )
     assert problem.hint == (
         "run clusterboot inside the cluster's network, or forward a port to every node and list those ports "
-        "in a topology file"
+        "in a topology file. If this machine is already in that network, check the firewalls"
     )
 
 
