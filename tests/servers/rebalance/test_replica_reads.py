@@ -68,6 +68,8 @@ def test_a_replica_rejects_reads_until_it_has_synced(
         if stop:
             process.send_signal(stop)
             finish(process)
+        # A new node follows its primary before gossip brings it the slots, and until then it rejects any key.
+        three.until(lambda: "cluster_state:ok" in three.ok(2, "CLUSTER", "INFO"), "it knows all slots")
         reasons = problems(run("status", file, "-o", "json", exit=None), "reasons")
         assert reasons
         assert "MASTERDOWN" not in str(reasons)
