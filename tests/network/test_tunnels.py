@@ -13,7 +13,7 @@ from tests.conftest import need
 from tests.harness.certs import Pki
 from tests.harness.distance import Distance
 from tests.harness.netns import Hosts
-from tests.harness.servers import Servers
+from tests.harness.servers import Servers, free_ports
 from tests.servers.all_commands.scene import MAX_WORDS, word_count
 
 PORTS = [7001, 7002, 7003]
@@ -23,7 +23,7 @@ NODE_ITSELF = "in a container or behind a tunnel, 127.0.0.1 is the node itself"
 @contextmanager
 def forwarded(hosts: Hosts, addresses: Sequence[str], ports: Sequence[int] = ()) -> Iterator[list[str]]:
     """Yield a loopback address on the console for each of `addresses`, at `ports` or else at free ports."""
-    with hosts.inside(), Distance(addresses, seconds=0, ports=ports) as tunnel:
+    with hosts.inside(), Distance(addresses, seconds=0, ports=ports or free_ports(len(addresses))) as tunnel:
         yield tunnel.addresses
 
 
@@ -78,12 +78,19 @@ def test_nodes_that_announce_a_name_meet_once_the_topology_has_their_addresses()
         assert up(hosts.file(nodes=entries), 0).json()["ready"]
 
 
-def test_with_tls_separate_hosts_are_not_blamed_for_their_certificates(tmp_path):
-    pki = Pki(tmp_path)
+@contextmanager
+def tls_hosts(pki: Pki) -> Iterator[Hosts]:
+    """Yield three hosts whose servers have TLS at `PORTS`, also on the bus."""
     pki.issue("node", ips=["127.0.0.1"])
     options = [*pki.server_options, "--tls-cluster", "yes", "--tls-auth-clients", "no"]
     extra = {index: [*options, "--tls-port", str(port)] for index, port in enumerate(PORTS)}
     with Hosts(need("redis70"), 3, extra=extra) as hosts:
+        yield hosts
+
+
+def test_with_tls_separate_hosts_are_not_blamed_for_their_certificates(tmp_path):
+    pki = Pki(tmp_path)
+    with tls_hosts(pki) as hosts:
         # As Docker does, forward the client and bus ports under the same numbers.
         published = [
             (ip, port + bus) for ip, port in zip(hosts.ips, PORTS, strict=True) for bus in (0, 10000)
@@ -94,6 +101,27 @@ def test_with_tls_separate_hosts_are_not_blamed_for_their_certificates(tmp_path)
             outcome = hosts.clusterboot("up", file, "-o", "json", exit=4)
             assert outcome.codes() == ["out-of-time", "loopback-unreachable"]
             announce_hosts(hosts)
+            hosts.clusterboot("up", file)
+
+
+def test_nodes_with_only_a_tls_port_get_the_same_advice(tmp_path):
+    pki = Pki(tmp_path)
+    with tls_hosts(pki) as hosts:
+        addresses = [f"{ip}:{port}" for ip, port in zip(hosts.ips, PORTS, strict=True)]
+        with forwarded(hosts, addresses, PORTS) as nodes:
+            file = hosts.file(nodes=nodes, tls={"ca": str(pki.ca)})
+            hosts.clusterboot("call", file, "--", "CONFIG", "SET", "port", "0")
+            for index in range(3):
+                hosts.drop(index, "tcp dport 17001-17003", verdict="reject with tcp reset")
+            outcome = hosts.clusterboot("up", file, "-o", "json", exit=4)
+            assert outcome.codes() == ["out-of-time", "loopback-unreachable"]
+            for node, ip in zip(nodes, hosts.ips, strict=True):
+                announce = ("CONFIG", "SET", "cluster-announce-ip", ip)
+                hosts.clusterboot("call", file, "--node", node, "--", *announce)
+            _timeout, problem = hosts.clusterboot("up", file, "-o", "json", exit=4).json()["errors"]
+            assert problem["hint"].startswith("open the bus ports (TCP 17001, 17002 and 17003)")
+            for index in range(3):
+                hosts.mend(index)
             hosts.clusterboot("up", file)
 
 

@@ -68,6 +68,13 @@ def test_an_old_bus_port_needs_evidence(
     assert (explained(nodes, ports=ports).code == "old-bus-port") == named
 
 
+def test_a_node_with_only_a_tls_port_has_no_old_bus_port() -> None:
+    """With `port 0`, INFO has the TLS port as tcp_port."""
+    nodes = cluster({}, ON | {"tls-port": "6379"})
+    nodes["a"] = relist(nodes["a"], lambda peer: not peer.myself, bus_port=B.port)
+    assert explained(nodes, ports={B: "silent"}).code == "bus-unreachable"
+
+
 @pytest.mark.parametrize(("version", "replication"), [("7.0.0", True), ("7.2.0", False)])
 def test_nodes_keep_their_bus_ports_when_they_switch_together(version: str, replication: bool) -> None:
     """Node b switched while running, so its port is not the next obstacle."""
