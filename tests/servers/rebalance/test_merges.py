@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.harness.resp import Connection
 from tests.harness.servers import AOF
 from tests.servers.conftest import Start
 from tests.servers.pool import Nodes, problems, run
@@ -137,8 +138,10 @@ def test_missing_slots_come_before_a_hold_that_has_to_stay(start: Start) -> None
     nodes.configure({"repl-diskless-sync": "yes", "repl-diskless-sync-delay": "3600"})
     # The first node loses its last slots to the second, and becomes its replica.
     nodes.ok(0, "CLUSTER", "DELSLOTSRANGE", 200, 8191)
-    nodes.ok(1, "CLUSTER", "DELSLOTSRANGE", 0, 8191)
-    nodes.ok(1, "CLUSTER", "ADDSLOTSRANGE", 0, 199)
+    # In one transaction, because any ping from the first node would make it the owner of 0-199 again.
+    claim = [("CLUSTER", "DELSLOTSRANGE", 0, 8191), ("CLUSTER", "ADDSLOTSRANGE", 0, 199)]
+    with Connection(nodes.addresses[1]) as connection:
+        assert connection.call_all([("MULTI",), *claim, ("EXEC",)])[-1] == ["OK", "OK"]
     nodes.ok(1, "CLUSTER", "BUMPEPOCH")
     nodes.until(lambda: "wait_bgsave" in nodes.ok(1, "INFO", "replication"), "it waits for a full sync")
     nodes.until(lambda: " slave " in nodes.ok(1, "CLUSTER", "NODES"), "both agree on its role")

@@ -171,6 +171,7 @@ def test_a_primary_that_hands_over_and_restarts_before_its_turn_is_not_needed(cl
     with target.held_restore(source.path) as process:
         source.ok(replica, "CLUSTER", "FAILOVER")
         source.until(lambda: source.ok(primary, "ROLE")[0] == "slave", "the roles have changed")
+        source.until(lambda: source.why_not_ready() is None, "all nodes know the new roles")
         source.servers.restart(primary)
         release(process)
         assert_copied(finish(process), data, target)
