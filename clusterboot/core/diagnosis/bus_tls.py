@@ -31,9 +31,9 @@ def _bus_addresses(view: View) -> tuple[Endpoint, Endpoint] | None:
     tls = bus_has_tls(view)
     announced = default_bus_port(view, tls=tls)
     flipped = default_bus_port(view, tls=not tls)
-    # A node with `port 0` has only one: INFO reports its TLS port as tcp_port.
-    has_two_ports = announced != 0 and flipped not in (0, announced)
-    if _derives_port(view) and has_two_ports:
+    knows_both_ports = announced != 0 and flipped != 0
+    # With `port 0`, the two are equal, because INFO then reports the TLS port as tcp_port.
+    if _derives_port(view) and knows_both_ports and announced != flipped:
         return Endpoint(view.ip, announced), Endpoint(view.ip, flipped)
     return None
 

@@ -33,9 +33,8 @@ def failed_loopback_meets(bus: BusView, gaps: Sequence[Gap], evidence: Evidence)
     for gap in at_loopback:
         # Nodes of one group already meet over loopback, so a link between them is only late.
         shares_loopback = gap.peer in group_by_name[gap.node] or is_established(gap, evidence)
-        may_be_certificate = may_be_distrust(bus, gap, evidence) and not _in_separate_containers(
-            gap, evidence
-        )
+        in_containers = _in_separate_containers(gap, evidence)
+        may_be_certificate = may_be_distrust(bus, gap, evidence) and not in_containers
         if not shares_loopback and not may_be_certificate:
             failed.append(gap)
     return failed
