@@ -4,14 +4,8 @@ from __future__ import annotations
 
 import re
 import shlex
-import socket
-import threading
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
-from itertools import cycle
+from collections.abc import Callable
 from pathlib import Path
-from select import select
-from socketserver import BaseRequestHandler, ThreadingTCPServer
 from typing import Any
 
 import pytest
@@ -118,23 +112,3 @@ def processes_in(folder: Path) -> list[int]:
         except OSError:
             continue
     return pids
-
-
-@contextmanager
-def load_balancer(ports: list[int]) -> Iterator[str]:
-    """Yield an address that forwards each connection to the next of these local ports."""
-    turns = cycle(ports)
-
-    class Relay(BaseRequestHandler):
-        def handle(self):
-            with suppress(OSError), socket.create_connection(("127.0.0.1", next(turns))) as server:
-                other = {server: self.request, self.request: server}
-                while data := (sender := select([*other], [], [])[0][0]).recv(2**16):
-                    other[sender].sendall(data)
-
-    with ThreadingTCPServer(("127.0.0.1", 0), Relay) as relay:
-        threading.Thread(target=relay.serve_forever, args=(0.01,)).start()
-        try:
-            yield f"127.0.0.1:{relay.server_address[1]}"
-        finally:
-            relay.shutdown()

@@ -5,12 +5,9 @@ from __future__ import annotations
 import os
 import re
 import signal
-import socket
 import threading
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
-from select import select
-from socketserver import BaseRequestHandler, ThreadingTCPServer
+from contextlib import contextmanager
 
 import pytest
 
@@ -19,7 +16,8 @@ from clusterboot.events import StepDone
 from tests.harness import shards
 from tests.harness.asking import failing_rebalance
 from tests.harness.cli import launch
-from tests.harness.servers import AOF, Servers, free_ports
+from tests.harness.relay import relay
+from tests.harness.servers import AOF, Servers
 from tests.servers.conftest import Start
 from tests.servers.disks import QUICK
 from tests.servers.pool import Nodes, finish, read_until
@@ -35,24 +33,14 @@ def freezing_relay(nodes: Nodes, index: int) -> Iterator[int]:
     """Yield a port that leads to a node, and freezes it just before it reads a move's CLUSTER BUMPEPOCH."""
     frozen = threading.Event()
 
-    class Relay(BaseRequestHandler):
-        def handle(self):
-            with suppress(OSError), socket.create_connection(("127.0.0.1", nodes.ports[index])) as server:
-                other = {server: self.request, self.request: server}
-                while data := (sender := select([*other], [], [])[0][0]).recv(2**16):
-                    if re.search(rb"\*2\r\n\S+\r\nCLUSTER\r\n\S+\r\nBUMPEPOCH", data) and not frozen.is_set():
-                        frozen.set()
-                        nodes.servers.stop(index)
-                        os.waitpid(nodes.servers.processes[index].pid, os.WUNTRACED)
-                    other[sender].sendall(data)
+    def freeze_once(request: bytes) -> None:
+        if re.search(rb"\*2\r\n\S+\r\nCLUSTER\r\n\S+\r\nBUMPEPOCH", request) and not frozen.is_set():
+            frozen.set()
+            nodes.servers.stop(index)
+            os.waitpid(nodes.servers.processes[index].pid, os.WUNTRACED)
 
-    with ThreadingTCPServer(("127.0.0.1", free_ports(1)[0]), Relay) as relay:
-        relay.daemon_threads = True
-        threading.Thread(target=relay.serve_forever, args=(0.01,)).start()
-        try:
-            yield relay.server_address[1]
-        finally:
-            relay.shutdown()
+    with relay([nodes.ports[index]], freeze_once) as port:
+        yield port
 
 
 class FrozenTarget:

@@ -12,9 +12,10 @@ import pytest
 from tests.clients.load import Data
 from tests.clients.writer import writing
 from tests.harness.cli import ROOT, run
+from tests.harness.relay import relay
 from tests.harness.resp import Connection
 from tests.harness.servers import module
-from tests.servers.backups import LIBRARY, SETTINGS, STANDALONE, Cluster, load_balancer
+from tests.servers.backups import LIBRARY, SETTINGS, STANDALONE, Cluster
 from tests.servers.backups import cluster as cluster
 from tests.servers.pool import problems
 
@@ -255,8 +256,8 @@ def test_an_address_that_leads_to_several_servers_is_not_scanned_with_one_cursor
     servers, target = cluster(2, *STANDALONE), cluster(1).form()
     for address in servers.addresses:
         Data(3000).fill(address, standalone=True)
-    with load_balancer(servers.ports) as address:
-        [problem] = problems(target.restore(address, exit=5))
+    with relay(servers.ports) as port:
+        [problem] = problems(target.restore(f"127.0.0.1:{port}", exit=5))
     assert (problem["code"], "points to more than one server" in problem["message"]) == (
         "primary-changed",
         True,
