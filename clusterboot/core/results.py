@@ -195,6 +195,11 @@ class UpResult(NamedTuple):
         return bool(planned or warns_of_work)
 
     @property
+    def has_drift(self) -> bool:
+        """Whether there was work other than spreading the primaries, which the topology does not ask for."""
+        return self._replace(plan=self.plan.without_spreading).had_work
+
+    @property
     def ready(self) -> bool:
         """Whether the cluster is Ready. A full mesh alone is not, even if that was the goal."""
         is_mesh = self.mesh_only or self.topology.slots == "none"

@@ -145,6 +145,8 @@ def _step_detail(step: Step) -> str:
             return f"{step.slots.summary}, which {sanitize(step.peer)} keeps"
         case kinds.Replicate():
             return f"of {sanitize(step.primary)}"
+        case kinds.Failover(spreads=True):
+            return f"in place of {sanitize(step.peer)}, to spread the primaries"
         case kinds.Failover():
             return f"in place of {sanitize(step.peer)}"
         case kinds.Detach():

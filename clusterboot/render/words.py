@@ -300,9 +300,16 @@ def slow_node_warnings(warnings: Iterable[Problem]) -> list[Problem]:
     return [warning for warning in warnings if warning.code == "node-slow"]
 
 
-def routine_summary(warnings: Iterable[Problem]) -> str:
+def routine_warnings(warnings: Sequence[Problem]) -> list[Problem]:
+    """Return the warnings to summarize. Failovers that have put the majority at risk do need action."""
+    if any(warning.code == "majority-at-risk" for warning in warnings):
+        return []
+    return [warning for warning in warnings if is_routine(warning)]
+
+
+def routine_summary(warnings: Sequence[Problem]) -> str:
     """Return "3 failovers, no action needed […]", or an empty string if none of `warnings` is routine."""
-    codes = Counter(warning.code for warning in warnings if is_routine(warning))
+    codes = Counter(warning.code for warning in routine_warnings(warnings))
     phrases = [count_of(number, _ROUTINE_WARNINGS[code]) for code, number in codes.items()]
     summary = join_words(phrases)
     return f"{summary}, no action needed [{', '.join(codes)}]" if codes else ""

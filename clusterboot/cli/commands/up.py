@@ -153,7 +153,7 @@ def up(
         return _fail(shell, error, spawned)
     started_count = len(spawned.names) if spawned else 0
     result = result._replace(started=started_count)
-    status = Exit.MISSING if exit_code and result.had_work else Exit.DONE
+    status = Exit.MISSING if exit_code and result.has_drift else Exit.DONE
     _print_result(shell, result, access, status)
     return status
 
@@ -294,7 +294,7 @@ def _open_screen(shell: Shell, *, has_stop_command: bool) -> AbstractContextMana
 
 def _print_result(shell: Shell, result: UpResult, access: Access, status: Exit) -> None:
     # Print only the routine warnings here. All other warnings were printed when they were found.
-    shell.warn([problem for problem in result.warnings if words.is_routine(problem)])
+    shell.warn(words.routine_warnings(result.warnings))
     if result.dry_run:
         shell.annotate(result.given_up)  # the warnings about redundancy that a real run would give up
     shell.add_job_summary(lambda size: render.github.job_summary(result, max_bytes=size))

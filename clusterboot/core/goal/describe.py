@@ -1,6 +1,6 @@
 """Describes a running cluster as a topology, with its members as the nodes. Pure.
 
-With this topology, `status` reports Ready and `up --rebalance` has nothing to do, also after a failover. So
+With this topology, `status` reports Ready and `up --rebalance` finds no drift, also after a failover. So
 it has no roles, and it names a shard only if a rebalance would otherwise change that shard.
 """
 

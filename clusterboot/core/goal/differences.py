@@ -11,10 +11,10 @@ from itertools import chain
 
 from clusterboot.base.command_lines import REBALANCE, UP
 from clusterboot.base.slots import Slots
-from clusterboot.base.wording import count_of, join_few, join_words
+from clusterboot.base.wording import count_of, join_few
 from clusterboot.core.goal.primaries import more_primaries_hint, primaries_value
-from clusterboot.core.goal.situation import Situation
-from clusterboot.core.goal.stages import slots_owned_and_wanted
+from clusterboot.core.goal.situation import Situation, rebalanced_target
+from clusterboot.core.goal.stages import final_owners, slots_owned_and_wanted
 from clusterboot.core.nodes.versions import RdbFormats, failover_warnings, rdb_readable
 from clusterboot.core.plan.placement import (
     Placement,
@@ -24,7 +24,8 @@ from clusterboot.core.plan.placement import (
     few_primaries_warnings,
     place_nodes,
 )
-from clusterboot.core.plan.shared_domains import host_by_node
+from clusterboot.core.plan.primary_spread import crowded_domain
+from clusterboot.core.plan.shared_domains import failure_domains
 from clusterboot.core.plan.shares import SlotsOrWeights, plan_moves, slot_shares
 from clusterboot.core.plan.steps import MoveSlots
 from clusterboot.errors import Kind, Problem, warning
@@ -77,12 +78,42 @@ def _roles_differ(situation: Situation) -> Iterator[Problem]:
     is_formed_from_file = any(_has_fresh_shards(situation.staying, fresh) for fresh in layouts)
     if topology.named_shards or not is_formed_from_file:
         layouts = [Placement(places={})]
-    by_command = any("promoted_by_command" in view.info for view in situation.views.primaries)
     warnings_by_layout = [
-        list(role_warnings(topology, fresh, situation.staying, formats, by_command=by_command))
-        for fresh in layouts
+        list(role_warnings(topology, fresh, situation.staying, formats)) for fresh in layouts
     ]
     yield from min(warnings_by_layout, key=len)
+
+
+def _majority_at_risk(situation: Situation) -> Iterator[Problem]:
+    """Yield a warning if too many primaries share a zone or a host, and --rebalance would end that.
+
+    To win an election, a replica needs votes from a majority of the primaries that serve slots.
+    """
+    topology = situation.topology
+    places = situation.target.places
+    owners = [name for name, place in places.items() if place.slots]
+    if situation.rebalance or situation.mid_failover or len(owners) < 3:
+        return
+    for domains in failure_domains(topology):
+        crowded = crowded_domain(owners, domains)
+        # With two zones or hosts, one of them always has half of the primaries.
+        domain_count = len({domains.get(name, name) for name in places})
+        if crowded is None or domain_count < 3:
+            continue
+        rebalanced = rebalanced_target(situation.as_written, topology, situation.current, situation.views)
+        owners_after = final_owners(topology, situation.current, rebalanced)
+        newcomers = [name for name in owners_after if name not in owners]
+        if not newcomers or crowded_domain(owners_after, domains):
+            continue
+        count = sum(1 for name in owners if domains.get(name) == crowded)
+        message = (
+            f"{count} of {len(owners)} primaries are {crowded}. If they fail together, the "
+            "remaining primaries have no majority, so no replica can take over."
+        )
+        hint = f"run '{REBALANCE}' to spread the primaries out again"
+        first = newcomers[0]
+        yield warning("majority-at-risk", message, first, peer=places[first].primary, hint=hint)
+        return
 
 
 def _shards_split(situation: Situation) -> Iterator[Problem]:
@@ -184,6 +215,7 @@ def _older_replicas(situation: Situation) -> Iterator[Problem]:
 _RULES: tuple[Callable[[Situation], Iterator[Problem]], ...] = (
     _weak_placement,
     _roles_differ,
+    _majority_at_risk,
     _shards_split,
     _primary_count_differs,
     _fewer_replicas,
@@ -193,12 +225,9 @@ _RULES: tuple[Callable[[Situation], Iterator[Problem]], ...] = (
 
 
 def role_warnings(
-    topology: Topology, fresh: Placement, current: Places, formats: RdbFormats, *, by_command: bool = False
+    topology: Topology, fresh: Placement, current: Places, formats: RdbFormats
 ) -> Iterator[Problem]:
-    """Yield warnings where the `current` roles differ from those that `fresh` nodes would get.
-
-    `by_command` means that a primary was told to take over, so an unfinished `roll` may be the cause.
-    """
+    """Yield warnings where the `current` roles differ from those that `fresh` nodes would get."""
     listed_as_primary = (node.name for node in topology.nodes if declared_role(node) == "primary")
     # If a node that is listed as a primary is now a replica, its current primary was promoted in its place.
     promoted = {current[name].primary for name in listed_as_primary if name in current}
@@ -208,8 +237,6 @@ def role_warnings(
         if node.name not in promoted:
             problems += _node_role_warnings(topology, node, current)
     yield from problems
-    # These warnings are yielded last, but the hints below depend on them.
-    majority_warnings = list(_majority_at_risk(topology, current, formats, by_command=by_command))
     already_reported = {problem.node for problem in problems}
     for name, place in current.items():
         primary = place.primary
@@ -223,13 +250,8 @@ def role_warnings(
         upgraded = not rdb_readable(sent=formats.get(primary), reader=formats.get(name))
         if swapped and not upgraded:
             fact = f"{name} is a replica of {primary}, but would be its primary in a new cluster"
-            hint = f"run CLUSTER FAILOVER on {name} to swap the roles back"
-            if not majority_warnings:
-                hint += " (optional)"
-            if by_command:
-                hint = _after_roll_hint(hint)
+            hint = f"run CLUSTER FAILOVER on {name} to swap the roles back (optional)"
             yield _failover_warning(fact, name, peer=primary, hint=hint)
-    yield from majority_warnings
 
 
 def _has_fresh_shards(current: Places, fresh: Placement) -> bool:
@@ -239,12 +261,6 @@ def _has_fresh_shards(current: Places, fresh: Placement) -> bool:
         if place.primary in fresh_primary and fresh_primary[place.primary] != fresh_primary[name]:
             return False
     return True
-
-
-def _after_roll_hint(failover_hint: str) -> str:
-    # A manual failover could put a primary back on a host that is about to reboot.
-    resume = "if 'clusterboot roll' was interrupted, run the command with --since that it printed"
-    return f"{resume}. Otherwise {failover_hint}"
 
 
 def _node_role_warnings(topology: Topology, node: Node, current: Places) -> Iterator[Problem]:
@@ -280,71 +296,6 @@ def _node_role_warnings(topology: Topology, node: Node, current: Places) -> Iter
         hint = f"'{REBALANCE}' swaps the roles or drains the node; or change the topology"
         fact = f"{name} is a primary, but the topology lists it as a replica"
         yield _failover_warning(fact, name, peer=listed_primary, hint=hint)
-
-
-def _majority_at_risk(
-    topology: Topology, current: Places, formats: RdbFormats, *, by_command: bool
-) -> Iterator[Problem]:
-    """Yield a warning if most primaries share a zone or a host, and failovers could spread them out again.
-
-    To win an election, a replica needs votes from a majority of the primaries that serve slots.
-    """
-    nodes = {node.name: node for node in topology.nodes}
-    hosts = host_by_node(topology)
-    # Ignore zones unless there are more than two. With two, one always has at least half of the primaries.
-    zones_matter = len({node.zone for node in topology.nodes}) > 2
-
-    def domains(name: str) -> set[str]:
-        """Return a node's failure domains, worded for the message."""
-        node = nodes[name]
-        phrases = set()
-        if zones_matter and node.zone is not None:
-            phrases.add(f"in zone {node.zone}")
-        if name in hosts:
-            phrases.add(f"on host {hosts[name]}")
-        return phrases
-
-    primaries = {name for name, place in current.items() if place.role == "primary" and place.slots}
-    majority = len(primaries) // 2 + 1
-    limit = len(primaries) - majority  # how many primaries may fail together
-    counts = Counter(domain for name in primaries for domain in domains(name))
-    if not counts:
-        return
-    crowded = max(counts, key=lambda domain: (counts[domain], domain))  # the name only breaks ties
-    if counts[crowded] <= limit:
-        return
-    declared = declared_primaries(topology)
-    # Simulate failovers that move primaries out of crowded domains.
-    still_primary = set(primaries)
-    counts_after = counts.copy()
-    to_promote: list[str] = []
-    for replica, place in current.items():
-        primary = place.primary
-        if primary is None or primary not in still_primary:
-            continue
-        if primary in declared or declared_role(nodes[replica]) == "replica":
-            continue  # the topology specifies these roles
-        vacated = domains(primary) - domains(replica)
-        entered = domains(replica) - domains(primary)
-        relieves = any(counts_after[domain] > limit for domain in vacated)
-        has_room = all(counts_after[domain] < limit for domain in entered)
-        # After the failover, the old primary syncs from the promoted replica, so it must read that format.
-        if relieves and has_room and rdb_readable(sent=formats.get(replica), reader=formats.get(primary)):
-            still_primary.remove(primary)
-            to_promote.append(replica)
-            counts_after.update(entered)
-            counts_after.subtract(vacated)
-    if max(counts_after.values()) > limit:
-        return  # the failovers would not be enough
-    message = (
-        f"{counts[crowded]} of {len(primaries)} primaries are {crowded}. If they fail together, the "
-        "remaining primaries have no majority, so no replica can take over."
-    )
-    hint = f"run CLUSTER FAILOVER on {join_words(to_promote)} to spread the primaries out again"
-    if by_command:
-        hint = _after_roll_hint(hint)
-    first = to_promote[0]
-    yield warning("majority-at-risk", message, first, peer=current[first].primary, hint=hint)
 
 
 def replica_count_warnings(

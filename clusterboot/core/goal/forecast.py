@@ -11,9 +11,8 @@ from itertools import chain
 
 from clusterboot.core.goal.examine import Goal
 from clusterboot.core.goal.shard_roles import with_live_shard_roles
-from clusterboot.core.goal.situation import current_places
-from clusterboot.core.goal.stages import FRESH, balances_by_contents, final_target, next_target, plan_stages
-from clusterboot.core.goal.whole_shards import with_whole_shards
+from clusterboot.core.goal.situation import current_places, rebalanced_target
+from clusterboot.core.goal.stages import FRESH, balances_by_contents, next_target, plan_stages
 from clusterboot.core.nodes.versions import mixed_formats
 from clusterboot.core.nodes.views import Views
 from clusterboot.core.plan.contents import SlotUsage
@@ -152,8 +151,7 @@ def _play_stages(
     removal_pending = bool(topology.leaving or topology.gone)
     for _ in range(_MAX_STAGES):
         with_roles = with_live_shard_roles(topology, current, formats)
-        final = final_target(with_roles, current, formats, rebalance=True)
-        final = with_whole_shards(with_roles, current, final, views)
+        final = rebalanced_target(topology, with_roles, current, views)
         # As in a real run, one plan covers both the joining of new nodes and the first stage after that.
         places = next_target(with_roles, current, final).places
         # Pass no leavers. They only add steps that remove members, and such steps change no place.

@@ -172,7 +172,7 @@ def _unpromotable_replicas(situation: Situation) -> Iterator[Problem]:
     """Refuse if the topology lists a replica as a primary, but the replica has no primary to replace."""
     if not situation.rebalance:
         return
-    declared = declared_primaries(situation.topology.without_leaving)
+    declared = declared_primaries(situation.topology.without_leaving) - situation.final.passed_over
     listed_as_primary = declared_primaries(situation.as_written)
     for name in situation.final.placement.primary_of:  # the nodes that end up as replicas
         if name in declared and name in situation.current:

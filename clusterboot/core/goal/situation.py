@@ -1,7 +1,7 @@
 """The facts behind refusals and warnings: the current layout, and the layout that the topology wants. Pure.
 
 The roles and slots in the topology describe the initial layout. If a failover happens later, or a replica
-moves to another primary, that change is kept.
+moves to another primary, that change is kept. `majority` has the one exception.
 """
 
 from __future__ import annotations
@@ -9,8 +9,15 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 from clusterboot.base.slots import union
+from clusterboot.core.goal.majority import with_spread_primaries
 from clusterboot.core.goal.shard_roles import with_live_shard_roles
-from clusterboot.core.goal.stages import balances_by_contents, final_target, next_target, plan_stages
+from clusterboot.core.goal.stages import (
+    FinalTarget,
+    balances_by_contents,
+    final_target,
+    next_target,
+    plan_stages,
+)
 from clusterboot.core.goal.whole_shards import with_whole_shards
 from clusterboot.core.nodes.lost_primaries import successor_of
 from clusterboot.core.nodes.versions import mixed_formats
@@ -54,9 +61,10 @@ class Situation:
         self.current, self.orphans = current_places(topology, views)
         topology = with_live_shard_roles(topology, self.current, self.formats)
         self.topology = topology
-        self.final = final_target(topology, self.current, self.formats, rebalance=rebalance)
         if rebalance:
-            self.final = with_whole_shards(topology, self.current, self.final, views)
+            self.final = rebalanced_target(self.as_written, topology, self.current, views)
+        else:
+            self.final = final_target(topology, self.current, self.formats, rebalance=False)
         self.fresh = place_nodes(topology.without_leaving, formats=self.formats)
         self.target = next_target(topology, self.current, self.final)
         self.stages: tuple[tuple[Step, ...], ...] = ()
@@ -91,6 +99,15 @@ class Situation:
         claim_count = sum(len(slots) for slots in owned)
         distinct_slots = union(owned)
         return claim_count > len(distinct_slots)
+
+
+def rebalanced_target(
+    as_written: Topology, with_roles: Topology, current: Places, views: Views
+) -> FinalTarget:
+    """Return the final target of `--rebalance`. `with_roles` is `as_written` with roles for named shards."""
+    final = final_target(with_roles, current, mixed_formats(views), rebalance=True)
+    final = with_whole_shards(with_roles, current, final, views)
+    return with_spread_primaries(as_written, with_roles, current, final, views)
 
 
 def _keep_primaries_with_keys(target: Placement, views: Views) -> Placement:

@@ -37,11 +37,11 @@ from clusterboot.core.plan.placement import (
     placement_of,
     primary_count,
 )
-from clusterboot.core.plan.shares import SlotsOrWeights, plan_moves, slots_or_weights
+from clusterboot.core.plan.shares import SlotsOrWeights, plan_moves, slot_shares, slots_or_weights
 from clusterboot.core.plan.spread import improved_pairs
 from clusterboot.core.plan.steps import Failover, Forget, MoveSlots, Replicate, Reset, Step, detach_step
 from clusterboot.core.safety.leaving import Leaver
-from clusterboot.topology import Topology
+from clusterboot.topology import Node, Topology
 
 FRESH = Place("primary")  # the place of a node that has no role or slots yet
 
@@ -51,13 +51,15 @@ class FinalTarget(NamedTuple):
 
     `successors` maps primaries to the replicas that replace them. `drained` has the primaries that give up
     all their slots. `promoted` has the replicas that become additional primaries, in order. `placement` has
-    the final roles, but its slots are still in the shards that serve them now.
+    the final roles, but its slots are still in the shards that serve them now. `passed_over` has the nodes
+    that would be primaries, if another node of their shard did not spread the primaries better (`majority`).
     """
 
     placement: Placement
     successors: Mapping[str, str]
     drained: frozenset[str]
     promoted: tuple[str, ...] = ()
+    passed_over: frozenset[str] = frozenset()
 
 
 def final_target(topology: Topology, current: Places, formats: RdbFormats, *, rebalance: bool) -> FinalTarget:
@@ -104,7 +106,7 @@ def final_target(topology: Topology, current: Places, formats: RdbFormats, *, re
     drained_slots = union(current[name].slots for name in drained)
     placement = place_nodes(staying, places, formats, elsewhere=drained_slots)
     if rebalance:
-        placement = _spread_replicas(staying, placement, formats)
+        placement = spread_replicas(staying, placement, formats)
 
     # The replicas of a dissolved shard had no fixed place, so `place_nodes` may have made some of them
     # primaries. Those replicas have to be promoted too.
@@ -277,14 +279,15 @@ def _reassigned_replicas(topology: Topology, places: Places) -> dict[str, Place]
     return replicas
 
 
-def _spread_replicas(topology: Topology, placed: Placement, formats: RdbFormats) -> Placement:
+def spread_replicas(topology: Topology, placed: Placement, formats: RdbFormats) -> Placement:
     """Return the placement with replicas spread evenly, away from their primary's zone and host.
 
-    A replica moves only if the topology does not name its primary, and only if that improves the placement.
+    A replica moves only if the topology names neither its primary nor its shard, and only if that improves
+    the placement.
     """
     nodes = {node.name: node for node in topology.nodes}
     primaries = [nodes[name] for name, place in placed.places.items() if place.role == "primary"]
-    movable = {name: primary for name, primary in placed.primary_of.items() if nodes[name].replica_of is None}
+    movable = {name: primary for name, primary in placed.primary_of.items() if is_movable(nodes[name])}
     fixed_counts = Counter(primary for name, primary in placed.primary_of.items() if name not in movable)
     pairs = [(nodes[name], nodes[primary]) for name, primary in movable.items()]
     best = improved_pairs(pairs, primaries, fixed_counts, formats)
@@ -292,6 +295,11 @@ def _spread_replicas(topology: Topology, placed: Placement, formats: RdbFormats)
     if not moved:
         return placed
     return placement_of(topology, {**placed.places, **moved}, formats)
+
+
+def is_movable(replica: Node) -> bool:
+    """Whether the topology lets a replica be in any shard."""
+    return replica.replica_of is None and replica.shard is None
 
 
 def next_target(topology: Topology, current: Places, final: FinalTarget) -> Placement:
@@ -348,8 +356,10 @@ def plan_stages(
     for old, new in final.successors.items():
         if new not in current or current[new].primary == old:
             ready[old] = new
-    failovers = [Failover(node=new, peer=old) for old, new in ready.items() if current[old].slots]
-    stages: list[Sequence[Step]] = [[failover] for failover in failovers]  # each is a stage of its own
+    stages: list[Sequence[Step]] = []
+    for old, new in ready.items():
+        if current[old].slots:
+            stages.append([Failover(node=new, peer=old, spreads=old in final.passed_over)])
     syncs = [Replicate(node=new, primary=old) for old, new in final.successors.items() if old not in ready]
     if syncs:
         # Nothing else can be planned until these replicas have synced from the primaries that they replace.
@@ -492,6 +502,14 @@ def slots_owned_and_wanted(
     if claimed != ALL_SLOTS and not has_weights:
         return {}, {}  # no primary takes the slots that the topology leaves unassigned
     return owned, wanted
+
+
+def final_owners(topology: Topology, current: Places, final: FinalTarget) -> list[str]:
+    """Return the primaries that own slots in the end, and so have a vote. Empty if that cannot be known."""
+    _, wanted = slots_owned_and_wanted(topology, current, final)
+    if not wanted:
+        return []
+    return [name for name, count in slot_shares(wanted).items() if count]
 
 
 def _retire_steps(leavers: Sequence[Leaver], final: FinalTarget, views: Views) -> tuple[Step, ...]:

@@ -86,7 +86,11 @@ def _can_succeed(new: View, old: View, topology: Topology, views: Views) -> bool
     logins = {node.auth for node in topology.nodes if node.name in (new.name, old.name) and node.auth}
     if len(logins) > 1:
         return False  # their masterauth probably does not fit the other's password
-    # After the failover, the old primary replicates the new one.
+    return can_swap_roles(new, old, topology, views)
+
+
+def can_swap_roles(new: View, old: View, topology: Topology, views: Views) -> bool:
+    """Whether `new` can hold all keys of `old` as the primary, and each is set up to replicate the other."""
     if not all(_is_set_up_as_replica(view, topology, views) for view in (new, old)):
         return False
     return _has_room(new, old)

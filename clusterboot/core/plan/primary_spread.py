@@ -17,6 +17,8 @@ from clusterboot.topology import Node
 Choice = Mapping[str, Node]
 # The nodes that may serve each shard, the preferred one first. A shard that is missing keeps its primary.
 Candidates = Mapping[str, Sequence[Node]]
+# Each node's zone or host, by name. A node that is missing fails alone.
+Domains = Mapping[str, str]
 
 
 class _Site(NamedTuple):
@@ -110,3 +112,60 @@ def _routes_from(
                     changes_by_site[target] = {**changes_by_site[site], shard: node}
                     pending.append(target)
                     yield target, changes_by_site[target]
+
+
+def crowded_domain(primaries: Collection[str], domains: Domains) -> str | None:
+    """Return a domain with so many of the `primaries` that the others are no majority, if there is one."""
+    counts = Counter(domains[name] for name in primaries if name in domains)
+    return next((domain for domain, count in counts.items() if not _may_fail(count, len(primaries))), None)
+
+
+def _may_fail(count: int, primary_count: int) -> bool:
+    """Whether a majority of the primaries is left if `count` of them fail."""
+    return primary_count - count > count
+
+
+def fewest_failovers(choice: Choice, candidates: Candidates, domains: Domains) -> Choice | None:
+    """Return the choice without a `crowded_domain` that needs the fewest failovers, if there is one."""
+
+    def cost(option: Choice) -> tuple[int, Spread]:
+        failovers = sum(1 for shard, node in option.items() if node.name != shard)
+        return failovers, spread_of(option.values())
+
+    while crowded := crowded_domain([node.name for node in choice.values()], domains):
+        options = list(_with_one_fewer([crowded], choice, candidates, domains))
+        if not options:
+            return None
+        choice = min(options, key=cost)
+    return choice
+
+
+def _with_one_fewer(
+    route: Sequence[str], choice: Choice, candidates: Candidates, domains: Domains
+) -> Iterator[Choice]:
+    """Yield the choices that pass one primary from the last domain of `route` to a domain that has room.
+
+    A domain without room can take the primary too, if it passes another one on.
+    """
+    domain_by_shard = {shard: domains.get(node.name) for shard, node in choice.items()}
+    counts = Counter(domain_by_shard.values())
+    moves = []
+    for shard, nodes in candidates.items():
+        if domain_by_shard[shard] == route[-1]:
+            moves += [(shard, node) for node in nodes]
+
+    def added_failovers(move: tuple[str, Node]) -> int:
+        shard, node = move
+        return (node.name != shard) - (choice[shard].name != shard)
+
+    tried = set(route)
+    for shard, node in sorted(moves, key=added_failovers):
+        target = domains.get(node.name, node.name)
+        if target in tried:
+            continue
+        tried.add(target)
+        moved = {**choice, shard: node}
+        if _may_fail(counts[target] + 1, len(choice)):
+            yield moved
+        else:
+            yield from _with_one_fewer([*route, target], moved, candidates, domains)

@@ -67,6 +67,16 @@ def host_by_node(topology: Topology) -> dict[str, str]:
     return hosts
 
 
+def failure_domains(topology: Topology) -> tuple[dict[str, str], dict[str, str]]:
+    """Return where each node is, worded for a message: first by zone, and then by host.
+
+    A host without a zone is a zone of its own.
+    """
+    by_host = {name: f"on host {host}" for name, host in host_by_node(topology).items()}
+    zones = {node.name: f"in zone {node.zone}" for node in topology.nodes if node.zone is not None}
+    return by_host | zones, by_host
+
+
 def _shared_domain(replica: Node, primary: Node, hosts: Mapping[str, str]) -> str | None:
     """Return "zone", "host" or None. Nodes that share both a zone and a host count only under "zone"."""
     if replica.zone is not None and replica.zone == primary.zone:

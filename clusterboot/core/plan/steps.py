@@ -70,10 +70,14 @@ class Replicate(NamedTuple):
 
 
 class Failover(NamedTuple):
-    """Promote `node`, a replica that is in sync, in place of its primary `peer`."""
+    """Promote `node`, a replica that is in sync, in place of its primary `peer`.
+
+    `spreads` means that the topology does not ask for this failover, which only spreads the primaries out.
+    """
 
     node: str
     peer: str
+    spreads: bool = False
     kind: str = "failover"
 
 
@@ -272,6 +276,12 @@ class Plan(NamedTuple):
     def meets(self) -> tuple[Meet, ...]:
         """The MEETs among the steps."""
         return tuple(step for step in self.steps if isinstance(step, Meet))
+
+    @property
+    def without_spreading(self) -> Plan:
+        """The plan without the failovers that only spread the primaries out."""
+        steps = (step for step in self.steps if not (isinstance(step, Failover) and step.spreads))
+        return Plan(tuple(steps), self.groups)
 
 
 def plan_steps(topology: Topology, target: Placement, views: Views | None = None) -> Plan:

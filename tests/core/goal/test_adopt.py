@@ -20,7 +20,7 @@ from clusterboot.core.plan.placement import Place, Placement, place_nodes
 from clusterboot.core.plan.steps import AddSlots, Meet, MoveSlots, Replicate, SetEpoch, Step, plan_steps
 from clusterboot.topology import Topology
 from tests.harness.problem_cases import brief, codes_of, sections, shown
-from tests.models.world import Server, World, build, examples, node, sketch, slots, stranger, topology
+from tests.models.world import Server, World, build, examples, sketch, slots, stranger, topology
 
 
 def file(text: str, **keys: Any) -> Topology:
@@ -351,73 +351,6 @@ def test_a_replica_of_a_member_that_leaves_can_be_spared_for_another_primary() -
     pins = {"a": Place("primary", None, slots("0-16383")), "b": Place("replica", "gone")}
     [warning] = replica_count_warnings(top, place_nodes(top), Placement(pins), pins)
     assert (warning.node, warning.peer) == ("a", "b")
-
-
-@pytest.mark.parametrize(
-    ("hosts", "zones", "keys", "expected"),
-    [
-        ("123123", "", {}, [("c", "e", "2 of 3 primaries are on host 10.0.0.2")]),
-        ("123456", "xyzxyz", {}, [("c", "e", "2 of 3 primaries are in zone y")]),
-        ("123456", "xyxxyx", {}, []),  # with two zones, one always has most of the primaries
-        ("123456", "x---x-", {}, []),
-        ("123456", "-xyx-y", {}, []),  # nodes without a zone do not share one
-        ("121212", "", {}, []),
-        ("123123", "", {"e": {"role": "primary"}}, []),
-        ("123123", "", {"c": {"replica_of": "e"}}, []),
-        ("123456", "", {}, []),
-    ],
-)
-def test_most_primaries_in_one_place_cause_a_warning_if_a_failover_spreads_them(
-    hosts: str, zones: str, keys: dict[str, dict[str, str]], expected: list[tuple[str, str, str]]
-) -> None:
-    """After c has failed, e is the primary of its shard."""
-    places = {name: {"host": f"10.0.0.{host}"} for name, host in zip("abcdef", hosts, strict=True)}
-    for name, zone in zip("abcdef", zones, strict=False):
-        places[name] |= {"zone": zone} if zone != "-" else {}
-    top = topology(*(node(name, **place, **keys.get(name, {})) for name, place in places.items()), replicas=1)
-    world = build(top, "a:0-5460 b:5461-10922 e:10923-16383 c>e d>b f>a", "abcdef")
-    warnings = adopt_cluster(top, world.views()).target.warnings
-    assert [
-        (warning.node, warning.peer, warning.message.partition(". ")[0])
-        for warning in warnings
-        if warning.code == "majority-at-risk"
-    ] == expected
-    swaps = [str(warning.hint) for warning in warnings if warning.code == "failed-over" and not keys]
-    assert all(hint.endswith("roles back" if expected else " (optional)") for hint in swaps)
-    # A failover is not suggested if the old primary could not read the data of the new one.
-    world["c"].info["redis_version"] = "8.6.0"
-    assert "majority-at-risk" not in codes_of(adopt_cluster(top, world.views()).target.warnings)
-
-
-@pytest.mark.parametrize(
-    ("primaries", "replicas", "expected"),
-    [
-        # Host Y has 2 of 5 primaries, which is not too many.
-        ("YYXXX", "W-Z--", "3 of 5 primaries are on host 10.0.0.88 → r2"),
-        ("XXXXZ", "ZZ---", ""),  # the new place would be too full
-        ("XXYv", "Z---", "2 of 3 primaries are on host 10.0.0.88 → r0"),  # v has no slots
-        ("112", "3--", ""),  # all on this machine
-    ],
-)
-def test_a_suggested_failover_spreads_the_primaries(primaries: str, replicas: str, expected: str) -> None:
-    """Each letter is the host of a primary, or of its replica."""
-    letters = {f"p{index}": letter for index, letter in enumerate(primaries)}
-    letters |= {f"r{index}": letter for index, letter in enumerate(replicas) if letter != "-"}
-    hosts = {
-        name: f"{'127' if letter.isdigit() else '10'}.0.0.{ord(letter)}" for name, letter in letters.items()
-    }
-    top = topology(*(node(name, host=host) for name, host in hosts.items()), replicas=1)
-    pins = {
-        name: Place("replica", f"p{name[1]}")
-        if name[0] == "r"
-        else Place("primary", None, NO_SLOTS if letter == "v" else slots(name[1]))
-        for name, letter in letters.items()
-    }
-    assert [
-        f"{warning.message.partition('. ')[0]} → {str(warning.hint).removeprefix('run CLUSTER FAILOVER on ')}"
-        for warning in role_warnings(top, place_nodes(top), pins, {})
-        if warning.code == "majority-at-risk"
-    ] == ([f"{expected} to spread the primaries out again"] if expected else [])
 
 
 def restored_shard() -> World:

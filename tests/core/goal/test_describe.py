@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 from dataclasses import replace
+from itertools import chain
 
 import pytest
 from hypothesis import given
@@ -16,7 +17,7 @@ from clusterboot.core.goal.adopt import adopt_cluster
 from clusterboot.core.goal.describe import Answers, describe_cluster
 from clusterboot.core.nodes.views import Views
 from clusterboot.core.plan.placement import place_nodes
-from clusterboot.core.plan.steps import Failover, plan_steps
+from clusterboot.core.plan.steps import Failover, Plan, plan_steps
 from clusterboot.topology import Announce, Node, Topology, load
 from clusterboot.topology.writer import live_cluster_yaml
 from tests.core.plan.samples import described
@@ -81,7 +82,8 @@ def assert_nothing_to_do(topology, world):
     views = Views({view.name: view for _, view in answers(world).values()})
     for rebalance in (False, True):
         adopted = adopt_cluster(topology, views, rebalance=rebalance)
-        assert (adopted.refusals, adopted.stages) == ((), ())
+        assert adopted.refusals == ()
+        assert Plan(tuple(chain(*adopted.stages)), groups=1).without_spreading.steps == ()
         assert plan_steps(topology, adopted.target, views).steps == ()
         codes = set(codes_of(adopted.target.warnings))
         if len(topology.nodes) == 1 + topology.replicas:

@@ -287,5 +287,5 @@ def test_a_rebalance_reaches_the_number_however_often_it_is_interrupted(case, cu
     assert max(times.values(), default=0) <= 1
     if not top.retire and not any(map(declared_role, top.nodes)):
         assert sum(isinstance(step, Detach) for step in steps) <= max(0, top.primaries - before)
-        assert not any(isinstance(step, Failover) for step in steps)
+        assert all(step.spreads for step in steps if isinstance(step, Failover))
     assert live(world, top) == []

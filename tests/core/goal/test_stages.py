@@ -359,7 +359,7 @@ def test_a_rebalance_reaches_what_the_file_says(case: tuple[World, Topology], cu
         assert node.name.startswith("n") or role_of[node.name] in (None, role), steps
         assert node.replica_of in (None, world[node.name].primary)
     for step in steps:
-        if isinstance(step, Failover):
+        if isinstance(step, Failover) and not step.spreads:
             assert step.peer in retired or role_of[step.node] or role_of[step.peer], "no reason in the file"
     primaries = [node for node in top.nodes if world[node.name].primary is None]
     for name, share in slot_shares(slots_or_weights(primaries)).items():

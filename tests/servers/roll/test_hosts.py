@@ -67,7 +67,7 @@ def test_a_command_that_misses_a_node_stops_the_run_and_status_points_to_roll(st
         failed = run("roll", file, "--timeout", "8", *JSON, *unit.command, exit=5)
         assert [error["message"] for error in problems(failed)] == ["the command restarted a, but not b."]
         [warning] = problems(run("status", file, "--wait", "60", *JSON), "warnings", "majority-at-risk")
-        assert warning["hint"].startswith("if 'clusterboot roll' was interrupted")
+        assert "--rebalance" in warning["hint"]
         unit.restart = lambda first: [six.servers.restart(index) for index in (first, first + 1)]
         words = resume_words(failed)
         words[words.index("8")] = "60"

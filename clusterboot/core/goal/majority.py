@@ -1,0 +1,110 @@
+"""Chooses each shard's primary for `--rebalance`, so that a majority survives any host or zone. Pure.
+
+A shard that fails over anyway gets the successor that spreads the primaries best. Any other shard keeps its
+primary, unless the loss of one host or zone would leave too few primaries to elect a replica.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+
+from clusterboot.core.goal.stages import FinalTarget, final_owners, is_movable, spread_replicas
+from clusterboot.core.goal.whole_shards import can_swap_roles
+from clusterboot.core.nodes.versions import mixed_formats, rdb_readable
+from clusterboot.core.nodes.views import Views, group_pairs
+from clusterboot.core.plan.placement import Place, Places, declared_primaries, declared_role, placement_of
+from clusterboot.core.plan.primary_spread import Candidates, Choice, fewest_failovers, spread_out
+from clusterboot.core.plan.shared_domains import failure_domains
+from clusterboot.topology import Node, Topology
+
+
+def with_spread_primaries(
+    as_written: Topology, with_roles: Topology, current: Places, final: FinalTarget, views: Views
+) -> FinalTarget:
+    """Return `final`, with other primaries where that spreads them out.
+
+    Only the roles in `as_written` are pinned. `with_roles` also has those chosen for its named shards.
+    """
+    nodes = {node.name: node for node in as_written.nodes}
+    predecessors = {new: old for old, new in final.successors.items()}
+    owners = final_owners(with_roles, current, final)
+    planned = {predecessors.get(name, name): nodes[name] for name in owners}
+    candidates = dict(_candidates(as_written, current, final, planned, views))
+
+    failing_over = {shard: members for shard, members in candidates.items() if shard in final.successors}
+    choice = spread_out(planned, failing_over)
+    # While shards are being added or dissolved, a failover could change which ones. So it waits until then.
+    if planned.keys() == {name for name, place in current.items() if place.slots}:
+        choice = _keeping_majority(as_written, choice, candidates)
+
+    changed = {shard: node.name for shard, node in choice.items() if node != planned[shard]}
+    if not changed:
+        return final
+    replacements = {planned[shard].name: name for shard, name in changed.items()}
+    places = _with_replacements(final.placement.places, replacements)
+    staying = with_roles.without_leaving
+    formats = mixed_formats(views)
+    return final._replace(
+        placement=spread_replicas(staying, placement_of(staying, places, formats), formats),
+        successors={**final.successors, **changed},
+        passed_over=frozenset(replacements),
+    )
+
+
+def _with_replacements(places: Places, replacements: Mapping[str, str]) -> Places:
+    """Return the places after some primaries are replaced. Each becomes a replica of its replacement."""
+    changed = dict(places)
+    for name, place in places.items():
+        if replacement := replacements.get(place.primary or name):
+            changed[name] = Place("replica", replacement)
+    for primary, replacement in replacements.items():
+        changed[replacement] = places[primary]
+    return changed
+
+
+def _keeping_majority(topology: Topology, choice: Choice, candidates: Candidates) -> Choice:
+    """Return a choice that survives the loss of any zone or, failing that, of any host; or else `choice`."""
+    for domains in failure_domains(topology.without_leaving):
+        if safe_choice := fewest_failovers(choice, candidates, domains):
+            return safe_choice
+    return choice
+
+
+def _candidates(
+    topology: Topology, current: Places, final: FinalTarget, planned: Choice, views: Views
+) -> Iterator[tuple[str, list[Node]]]:
+    """Yield each shard that has a choice of primaries, with the nodes that may serve it."""
+    pinned = declared_primaries(topology)
+    formats = mixed_formats(views)
+    replicas = group_pairs(_replicas_by_shard(topology, current, final))
+    for shard, primary in planned.items():
+        is_serving = shard in current and bool(current[shard].slots)
+        if primary.name in pinned or not is_serving:
+            continue
+        members = [primary, *replicas.get(shard, ())]
+        eligible = [primary]
+        for node in members[1:]:
+            is_ruled_out = declared_role(node) == "replica" or node.name in topology.barred
+            sent = formats.get(node.name)
+            is_readable = all(rdb_readable(sent, reader=formats.get(member.name)) for member in members)
+            if (
+                is_readable
+                and not is_ruled_out
+                and can_swap_roles(views[node.name], views[shard], topology, views)
+            ):
+                eligible.append(node)
+        yield shard, eligible
+
+
+def _replicas_by_shard(topology: Topology, current: Places, final: FinalTarget) -> Iterator[tuple[str, Node]]:
+    """Yield each final replica with the shard that it is in when the failovers begin."""
+    predecessors = {new: old for old, new in final.successors.items()}
+    final_primary_of = final.placement.primary_of
+    for node in topology.nodes:
+        if node.name not in final_primary_of:
+            continue
+        primary = final_primary_of[node.name]
+        final_shard = predecessors.get(primary, primary)
+        shard = current[node.name].primary if node.name in current else final_shard
+        if shard is not None and (shard == final_shard or is_movable(node)):
+            yield shard, node

@@ -1,0 +1,69 @@
+"""`up --rebalance` leaves a cluster that survives the loss of any zone. Each zone has two servers."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.harness.ready import wait_ready
+from tests.harness.shards import shards
+from tests.servers.disks import QUICK
+from tests.servers.pool import run
+from tests.servers.trio import fill
+
+pytestmark = pytest.mark.slow
+
+ZONES = "xxyyzzww"
+KEYS = 50
+
+
+def file_of(nodes, indexes, retire=()):
+    entries = [{"host": "127.0.0.1", "port": nodes.ports[index], "zone": ZONES[index]} for index in indexes]
+    return nodes.file(nodes=entries, replicas=1, retire=[nodes.addresses[index] for index in retire])
+
+
+def primaries(nodes):
+    """The primaries' indexes, in the order of their slots."""
+    serving = [shard for shard in shards(nodes.addresses[2]) if shard.slots]
+    by_slots = sorted(serving, key=lambda shard: min(shard.slots))
+    return [nodes.addresses.index(shard.address) for shard in by_slots]
+
+
+def formed(start, count):
+    """Return the nodes, of which six are a cluster with keys in its first shard."""
+    nodes = start(count, extra=QUICK)
+    run("up", file_of(nodes, range(6)))
+    assert primaries(nodes) == [0, 2, 4]
+    fill(nodes, 0, range(10), KEYS)
+    return nodes
+
+
+def test_a_rebalance_spreads_the_primaries_after_a_failover_and_nothing_else_does(start):
+    six = formed(start, 6)
+    file = file_of(six, range(6))
+    [replica] = next(shard.replicas for shard in shards(six.addresses[0]) if 0 in shard.slots)
+    elected = six.addresses.index(replica)
+    six.ok(elected, "CLUSTER", "FAILOVER")
+    six.until(lambda: primaries(six)[0] == elected and not six.why_not_ready(), "all nodes see the failover")
+
+    for command in ("status", "up"):
+        warnings = run(command, file).err
+        assert f"run 'clusterboot up {file} --rebalance' to spread" in warnings
+        assert "no action needed" not in warnings
+    preview = run("up", file, "--rebalance", "--dry-run", "--exit-code")
+    assert f"in place of {replica}, to spread the primaries" in preview.out
+    assert primaries(six) == [elected, 2, 4]
+
+    assert run("up", file, "--rebalance", "-o", "json").codes("warnings") == []
+    assert (primaries(six), six.ok(0, "DBSIZE")) == ([0, 2, 4], KEYS)
+    assert run("up", file, "--rebalance", "-o", "json").json()["changed"] is False
+
+
+def test_a_new_zone_gets_the_primary_of_the_zone_that_it_replaces(start):
+    eight = formed(start, 8)
+    file = file_of(eight, range(2, 8), retire=(0, 1))
+    result = run("up", file, "--rebalance", "-o", "json")
+    assert "single-point-of-failure" not in result.codes("warnings")
+    assert [step["kind"] for step in result.json()["steps"]].count("failover") == 1
+    wait_ready(eight.addresses[2:])
+    successor, *others = primaries(eight)
+    assert (ZONES[successor], others, eight.ok(successor, "DBSIZE")) == ("w", [2, 4], KEYS)
