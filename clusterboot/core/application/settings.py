@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from clusterboot.base.command_lines import config_set_lines
 from clusterboot.base.slots import ALL_SLOTS
 from clusterboot.base.wording import with_verb
-from clusterboot.core.application.odd_nodes import name_group, odd_groups
+from clusterboot.core.application.odd_nodes import less_protected, name_group, odd_groups
 from clusterboot.core.application.shared_files import shares_a_directory
 from clusterboot.core.nodes.borrowed import NODE_TIMEOUT, is_lowered_without_mark, original_settings
-from clusterboot.core.nodes.views import View, Views, group_pairs
+from clusterboot.core.nodes.views import View, Views, group_pairs, to_int
 from clusterboot.errors import Problem, warning
 
 _POLICY = "maxmemory-policy"
@@ -21,6 +21,12 @@ _COVERAGE = "cluster-require-full-coverage"
 _APPENDONLY = {"0": "no", "1": "yes"}
 # The classes of keyspace events that the flag A stands for.
 _ALL_EVENT_CLASSES = "g$lshzxetd"
+# The values of appendfsync that a node may not fall below, each with the values that are at least as safe.
+_SAFE_FSYNC = {"always": ("always",), "everysec": ("always", "everysec")}
+_PERSISTENCE_CAUTION = (
+    "persistence needs a writable directory with free space, and separate files for each node"
+)
+_THEN_IN_FILES = "first at runtime and then in their config files"
 COMPARED_SETTINGS = ("appendonly", "appendfsync", "save", _EVENTS, _COVERAGE)
 """The additional settings to read for these checks. An ordinary look at a node does not read them."""
 
@@ -66,6 +72,16 @@ class _Nodes:
         self.views = views
         self.layout = layout
         self.settings = {name: settings_of(view) for name, view in views.items()}
+        self.staying = [name for name in views if name not in layout.leaving]
+        self.retiring = [name for name in views if name in layout.leaving]
+
+    def values(self, setting: str, names: Iterable[str]) -> dict[str, str]:
+        """Return the value of `setting` for each of these nodes that has reported it."""
+        return {name: self.settings[name][setting] for name in names if setting in self.settings[name]}
+
+    def shards(self, names: Iterable[str]) -> dict[str, list[str]]:
+        """Return these nodes by the primary of their shard."""
+        return group_pairs((self.layout.shard_of(name), name) for name in names)
 
     def compare(
         self,
@@ -77,29 +93,49 @@ class _Nodes:
         harmless: Callable[[str, str], bool] = lambda old, new: False,
         caution: str = "",
     ) -> Iterator[Problem]:
-        """Yield warnings if `setting` differs between the nodes in `names`. Values are compared by `key`.
+        """Yield warnings if `setting` differs between the nodes in `names`. Values are compared by `key`."""
+        comparable = {name: key(value) for name, value in self.values(setting, names).items()}
+        for group, usual in odd_groups(comparable, self.views, self.layout.leaving):
+            odd = [name for name in group if name in self.staying]
+            if odd:
+                yield self.blame(setting, odd, usual, effect, harmless=harmless).with_remarks(caution)
+
+    def blame(
+        self,
+        setting: str,
+        odd: Sequence[str],
+        usual: Sequence[str],
+        effect: str,
+        *,
+        harmless: Callable[[str, str], bool],
+    ) -> Problem:
+        """Return the warning that the `odd` nodes differ from the `usual` ones.
 
         The hint has a command only if `harmless(old, new)` is true. `old` is the unusual value, and `new` is
         the usual value that the command would set.
         """
-        values = {name: self.settings[name][setting] for name in names if setting in self.settings[name]}
-        comparable = {name: key(value) for name, value in values.items()}
-        for group, usual in odd_groups(comparable, self.views):
-            odd = [name for name in group if name not in self.layout.leaving]
-            if not odd:
-                continue
-            old = values[odd[0]]
-            new = values[usual[0]]
-            message = f"{with_verb(odd, 'has')} {setting} {show_value(old)}, unlike {name_group(usual)} "
-            message += f"({show_value(new)}), so {effect}."
-            problem = warning("settings-differ", message, node=odd[0], peer=usual[0])
-            if harmless(old, new):
-                commands = config_set_lines({name: {setting: new} for name in odd})
-                hint = "run this, then make the same change in the config file"
-                yield problem.with_hint(hint, commands=commands).with_remarks(caution)
-            else:
-                hint = "give these nodes the same value, first at runtime and then in their config files"
-                yield problem.with_hint(hint).with_remarks(caution)
+        old = self.settings[odd[0]][setting]
+        new = self.settings[usual[0]][setting]
+        message = f"{with_verb(odd, 'has')} {setting} {show_value(old)}, unlike {name_group(usual)} "
+        message += f"({show_value(new)}), so {effect}."
+        problem = warning("settings-differ", message, node=odd[0], peer=usual[0])
+        if harmless(old, new):
+            commands = config_set_lines({name: {setting: new} for name in odd})
+            hint = "run this, then make the same change in the config file"
+            return problem.with_hint(hint, commands=commands)
+        if setting in ("appendonly", "save") and _is_off(new):
+            return problem.with_hint(f"turn it on for the other nodes too, {_THEN_IN_FILES}")
+        if any(name in self.retiring for name in usual):
+            return problem.with_hint(f"set the retiring nodes' value on all that differ, {_THEN_IN_FILES}")
+        return problem.with_hint(f"give these nodes the same value, {_THEN_IN_FILES}")
+
+    def turns_on_safely(self, old: str, new: str) -> bool:
+        """Whether changing appendonly or save from `old` to `new` turns it on, and overwrites no files."""
+        return _is_off(old) and not shares_a_directory(self.views)
+
+
+def _is_off(value: str) -> bool:
+    return value in ("", "no")  # save "", or appendonly no
 
 
 def show_value(value: str) -> str:
@@ -117,37 +153,70 @@ def persistence_of(settings: Mapping[str, str]) -> str:
     return ""
 
 
-def _persistence(nodes: _Nodes) -> Iterator[Problem]:
-    layout = nodes.layout
+def _persistence(nodes: _Nodes) -> list[Problem]:
+    # Persistence that is lost also makes the shards differ, which needs no second warning.
+    return [*_lost_files(nodes), *_lost_fsync(nodes)] or list(_uneven_persistence(nodes))
+
+
+def _lost_files(nodes: _Nodes) -> Iterator[Problem]:
+    """Yield warnings if the nodes that stay lack the AOF or the save points of the retiring nodes."""
     persistence = {name: persistence_of(settings) for name, settings in nodes.settings.items()}
-    fsync = {name: settings.get("appendfsync", "") for name, settings in nodes.settings.items()}
-    owners = [name for name in nodes.settings if name in layout.owners]
+    effect = "a restart can lose writes that the retiring nodes would keep"
+    for setting in ("appendonly", "save"):
+        models = [name for name in nodes.retiring if persistence[name] == setting]
+        protected = {name for name in persistence if persistence[name] in (setting, "appendonly")}
+        if models and (odd := _less_protected(nodes, setting, protected)):
+            problem = nodes.blame(setting, odd, models, effect, harmless=nodes.turns_on_safely)
+            yield problem.with_remarks(_PERSISTENCE_CAUTION)
+
+
+def _lost_fsync(nodes: _Nodes) -> Iterator[Problem]:
+    """Yield a warning if the nodes that stay sync their AOF less often than the retiring nodes."""
+    fsync = nodes.values("appendfsync", nodes.views)
+    with_aof = [name for name in nodes.retiring if persistence_of(nodes.settings[name]) == "appendonly"]
+    effect = "a power failure can lose writes that the retiring nodes would keep"
+    for value, safe_values in _SAFE_FSYNC.items():
+        models = [name for name in with_aof if fsync.get(name) == value]
+        # Nodes without an AOF count too, so that they get the right value when they turn it on.
+        protected = {name for name in fsync if fsync[name] in safe_values}
+        if models and (odd := _less_protected(nodes, "appendfsync", protected)):
+            yield nodes.blame("appendfsync", odd, models, effect, harmless=_always)
+            return
+
+
+def _less_protected(nodes: _Nodes, setting: str, protected: Collection[str]) -> list[str]:
+    """Return the nodes that need `setting` like the `protected` ones, because some of those retire."""
+    layout = nodes.layout
+    serving = {layout.shard_of(name) for name in layout.owners}
+    shards = nodes.shards(nodes.values(setting, nodes.staying))
+    planned = [names for primary, names in shards.items() if primary in serving]
+    odd = set(less_protected(protected, planned, nodes.views, layout.leaving))
+    return [name for name in nodes.staying if name in odd]
+
+
+def _uneven_persistence(nodes: _Nodes) -> Iterator[Problem]:
+    """Yield warnings if the shards persist their keys differently, once the retiring nodes are gone."""
+    layout = nodes.layout
+    persistence = {name: persistence_of(nodes.settings[name]) for name in nodes.staying}
+    fsync = {name: nodes.settings[name].get("appendfsync", "") for name in nodes.staying}
+    owners = [name for name in nodes.staying if name in layout.owners]
     with_aof = [name for name in owners if persistence[name] == "appendonly"]
     if _shards_differ(fsync, layout):
         yield from nodes.compare("appendfsync", with_aof, "a power failure loses more writes in some shards")
     if _shards_differ(persistence, layout):
         setting = "appendonly" if with_aof else "save"  # save points matter only if no owner has an AOF
-        yield from _compare_on_or_off(nodes, setting, owners)
+        yield from nodes.compare(
+            setting,
+            owners,
+            "some shards lose writes in a restart",
+            key=_is_off,
+            harmless=nodes.turns_on_safely,
+            caution=_PERSISTENCE_CAUTION,
+        )
 
 
-def _compare_on_or_off(nodes: _Nodes, setting: str, owners: Iterable[str]) -> Iterator[Problem]:
-    """Yield warnings if a persistence `setting` is turned on for only some of the `owners`."""
-    may_share_files = shares_a_directory(nodes.views)
-
-    def is_off(value: str) -> bool:
-        return value in ("", "no")  # save "", or appendonly no
-
-    def turns_on_safely(old: str, new: str) -> bool:
-        return is_off(old) and not may_share_files
-
-    yield from nodes.compare(
-        setting,
-        owners,
-        "some shards lose writes in a restart",
-        key=is_off,
-        harmless=turns_on_safely,
-        caution="persistence needs a writable directory with free space, and separate files for each node",
-    )
+def _always(old: str, new: str) -> bool:
+    return True
 
 
 def _shards_differ(values: Mapping[str, str], layout: Layout) -> bool:
@@ -167,10 +236,19 @@ def _eviction(nodes: _Nodes) -> Iterator[Problem]:
     yield from nodes.compare(_POLICY, nodes.views, "they act differently when full", caution=caution)
     # Compare maxmemory only within each shard. Shards may differ in size, but a replica has to hold all of
     # its primary's keys.
-    shards = group_pairs((nodes.layout.shard_of(name), name) for name in nodes.views)
-    for shard in shards.values():
-        effect = "a failover changes how much their shard can hold"
-        yield from nodes.compare("maxmemory", shard, effect, caution=caution)
+    for shard in nodes.shards(nodes.views).values():
+        change = "the replacement" if any(name in nodes.retiring for name in shard) else "a failover"
+        effect = f"{change} changes how much their shard can hold"
+        yield from nodes.compare("maxmemory", _without_outgrown(nodes, shard), effect, caution=caution)
+
+
+def _without_outgrown(nodes: _Nodes, shard: Sequence[str]) -> list[str]:
+    """Return a shard without the retiring nodes that all others exceed. Larger servers are no mistake."""
+    limits = {name: to_int(value) for name, value in nodes.values("maxmemory", shard).items()}
+    # 0 means no limit. It counts as the lowest, because a node without a limit never evicts keys.
+    lowest = min((limits[name] for name in limits if name in nodes.staying), default=0)
+    outgrown = {name for name in limits if name in nodes.retiring and 0 < limits[name] < lowest}
+    return [name for name in shard if name not in outgrown]
 
 
 def _notifications(nodes: _Nodes) -> Iterator[Problem]:
@@ -185,15 +263,12 @@ def _notifications(nodes: _Nodes) -> Iterator[Problem]:
 
 
 def _node_timeout(nodes: _Nodes) -> Iterator[Problem]:
-    def always(old: str, new: str) -> bool:
-        return True
-
     # Skip a node that was lowered without a mark, because its original timeout is unknown.
     with_known_timeout = (
         name for name, settings in nodes.settings.items() if not is_lowered_without_mark(settings)
     )
     effect = "they disagree on when a node has failed"
-    return nodes.compare(NODE_TIMEOUT, with_known_timeout, effect, harmless=always)
+    return nodes.compare(NODE_TIMEOUT, with_known_timeout, effect, harmless=_always)
 
 
 def _full_coverage(nodes: _Nodes) -> Iterator[Problem]:

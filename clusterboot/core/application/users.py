@@ -203,7 +203,7 @@ def _users_by_difference(
             groups = [all_nodes]
         for group in groups:
             definitions = {node_name: users_by_node[node_name].get(username) for node_name in group}
-            for odd, verb, others in _differences(definitions, views):
+            for odd, verb, others in _differences(definitions, views, topology.leaving):
                 blamed = tuple(node_name for node_name in odd if node_name not in topology.leaving)
                 if blamed:
                     difference = (blamed, verb, tuple(others))
@@ -212,7 +212,7 @@ def _users_by_difference(
 
 
 def _differences(
-    user_by_node: Mapping[str, User | None], views: Views
+    user_by_node: Mapping[str, User | None], views: Views, leaving: Collection[str]
 ) -> Iterator[tuple[list[str], str | None, list[str]]]:
     """Yield each way in which one user differs between nodes. The items are the same as in `_Difference`."""
     present = {name: user for name, user in user_by_node.items() if user}
@@ -221,13 +221,13 @@ def _differences(
     if nodes_with_user and nodes_without_user:
         yield nodes_without_user, "lacks", nodes_with_user
     on_or_off = {name: user.enabled for name, user in present.items()}
-    for odd, others in odd_groups(on_or_off, views):
+    for odd, others in odd_groups(on_or_off, views, leaving):
         verb = "has enabled" if present[odd[0]].enabled else "has disabled"
         yield odd, verb, others
     # Compare passwords and rules only between the nodes on which the user is enabled.
     enabled = {name: user for name, user in present.items() if user.enabled}
     passwords = {name: user.passwords for name, user in enabled.items()}
-    for odd, others in odd_groups(passwords, views):
+    for odd, others in odd_groups(passwords, views, leaving):
         is_open = ANY_LOGIN in passwords[odd[0]]
         verb = "requires no password for" if is_open else "has a different password for"
         yield odd, verb, others
@@ -239,7 +239,7 @@ def _differences(
         by_version.setdefault(version, []).append(view.name)
     for names in by_version.values():
         rules = {name: (enabled[name].rules, enabled[name].unknown) for name in names}
-        for odd, others in odd_groups(rules, views):
+        for odd, others in odd_groups(rules, views, leaving):
             yield odd, None, others
 
 

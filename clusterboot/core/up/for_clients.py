@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+from collections import Counter
+from collections.abc import Collection
+
 from clusterboot.core.application.families import planned_family_warnings
 from clusterboot.core.application.settings import Layout
 from clusterboot.core.goal.examine import Goal
+from clusterboot.core.goal.situation import root_primary
 from clusterboot.core.nodes.masterauth import primary_by_replica
 from clusterboot.core.observe.client_access import access_warnings
 from clusterboot.core.observe.setups import setup_warnings
-from clusterboot.core.plan.steps import Detach, Failover
+from clusterboot.core.plan.steps import Detach, Failover, MoveSlots, Replicate
 from clusterboot.core.up.run import Run
 from clusterboot.wire.ask import now
 
@@ -33,8 +37,27 @@ def _planned_layout(run: Run, goal: Goal) -> Layout:
     promoted = {step.node for step in goal.full_plan.steps if isinstance(step, Failover)}
     detached = {step.node for step in goal.full_plan.steps if isinstance(step, Detach)}
     owners |= promoted | detached
-    primary_of = {name: primary for name, primary in goal.target.primary_of.items() if name not in detached}
+    follows = {name: primary for name, primary in goal.target.primary_of.items() if name not in detached}
+    follows |= {step.node: step.primary for step in goal.full_plan.steps if isinstance(step, Replicate)}
+    follows |= _heirs(goal, run.topology.leaving)
+    # A replica may join a node that has yet to take over, and so is still a replica itself.
+    primary_of = {name: root_primary(name, follows) for name in follows}
     return Layout(owners, primary_of, leaving=run.topology.leaving)
+
+
+def _heirs(goal: Goal, leaving: Collection[str]) -> dict[str, str]:
+    """Return the primary that replaces each retiring one by moves. The two are compared like one shard."""
+    moved: Counter[tuple[str, str]] = Counter()
+    for step in goal.full_plan.steps:
+        if isinstance(step, MoveSlots) and step.node in leaving:
+            moved[step.node, step.peer] += len(step.slots)
+    heirs = {}
+    for (source, target), count in moved.items():
+        takes_most = count > len(goal.views[source].me.slots) / 2
+        has_fewer = count > len(goal.views[target].me.slots)
+        if takes_most and has_fewer:
+            heirs[source] = target
+    return heirs
 
 
 async def warn_about_access(run: Run, goal: Goal) -> None:

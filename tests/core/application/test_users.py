@@ -61,6 +61,13 @@ def test_declared_logins_and_retiring_nodes_may_differ():
     assert compare(SIX._replace(leaving=frozenset("f")), f="") == []
 
 
+def test_new_nodes_are_blamed_even_after_they_have_taken_over():
+    views = six("d:0-5460 e:5461-10922 f:10923-16383 a>d b>e c>f")
+    on_new_nodes = dict.fromkeys("def", APP.replace(" #b2", ""))
+    [message] = compare(SIX._replace(leaving=frozenset("abc")), views, **on_new_nodes)
+    assert message.startswith("d, e and f have a different password")
+
+
 def test_a_traceback_shows_no_hash():
     assert "a1" not in repr(parse_users([APP]))
 

@@ -77,6 +77,26 @@ def test_no_slot_moves_to_a_node_that_would_reject_the_application(scene):
 
 
 @pytest.mark.about("growing")
+def test_a_cluster_keeps_its_aof_on_new_servers_by_following_the_hint(scene):
+    scene.options[0] = ["--appendonly", "yes"]
+    scene.start(2, "--save", "")
+    scene.list_first(1)
+    run("up", FILE)
+    scene.write()
+    old, new = scene.names
+    scene.edit(nodes=[new], retire=[old], primaries=1)
+    [lost] = warnings("settings-differ", "up", FILE, "--rebalance", "--dry-run")
+    assert (lost["node"], lost["peer"]) == (new, old)
+    paste(lost)
+    scene.options[1] = scene.options[0]
+    assert warnings("settings-differ", "up", FILE, "--rebalance") == []
+    scene.members = [1]
+    scene.servers.crash(1)
+    scene.servers.restart(1)
+    scene.assert_solved()
+
+
+@pytest.mark.about("growing")
 def test_roll_stops_at_the_first_node_that_loses_the_user(scene):
     scene.start(2)
     scene.edit(replicas=1)
