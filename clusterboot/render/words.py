@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, TextIO
 from clusterboot.base.option_names import OptionNames, rename_options
 from clusterboot.base.slots import ALL_SLOTS
 from clusterboot.base.wording import count_of, join_words, milliseconds
+from clusterboot.errors import Kind, Problem
 
 if TYPE_CHECKING:
     from clusterboot.core.diagnosis.verdict import NodeHealth
@@ -28,7 +29,6 @@ if TYPE_CHECKING:
     from clusterboot.core.plan.steps import Step
     from clusterboot.core.results import UpResult
     from clusterboot.data.results import CompareResult
-    from clusterboot.errors import Problem
     from clusterboot.events import FollowProgress, StepDone
     from clusterboot.topology import Topology
 
@@ -292,7 +292,7 @@ def is_routine(warning: Problem) -> bool:
 
 def is_note(warning: Problem) -> bool:
     """Return whether a warning is shown as a note, because it reports nothing wrong with the cluster."""
-    return is_routine(warning) or warning.code == "not-compared"
+    return is_routine(warning) or warning.kind is Kind.NOTE or warning.code == "not-compared"
 
 
 def slow_node_warnings(warnings: Iterable[Problem]) -> list[Problem]:

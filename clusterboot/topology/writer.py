@@ -74,6 +74,9 @@ def live_cluster_yaml(
         lines.append("# Nodes with the same 'shard' stay together, and any of them may be the primary.")
     if any(node.slots for node in topology.nodes):
         lines.append("# 'slots' is the current distribution. Without it, --rebalance spreads slots evenly.")
+    if any(node.slots == NO_SLOTS for node in topology.nodes):
+        lines.append("# 'slots: none' keeps a primary empty.")
+        lines.append(f"# To give it its share, {edit_for_a_share(topology)}, then run 'up --rebalance'.")
     if topology.replicas:
         lines.append(f"replicas: {topology.replicas}  # per primary; applies to nodes that you add")
     if topology.slots == "none":
@@ -82,6 +85,13 @@ def live_cluster_yaml(
         lines.append(_PRIMARIES_COMMENT.format(count=primary_count))
     lines += _auth_and_tls_lines(auth, tls)
     return "\n".join(lines) + "\n"
+
+
+def edit_for_a_share(topology: Topology) -> str:
+    """Return how to edit the file of a running cluster, so that its empty primaries get slots."""
+    if any(node.slots for node in topology.nodes):  # these nodes claim all slots between them
+        return "delete 'slots' from every node, which evens out all shards"
+    return "delete 'slots: none' from every node"
 
 
 def _node_lines(topology: Topology, default_auth: Auth | None) -> Iterator[str]:

@@ -20,6 +20,7 @@ from clusterboot.cli.connect import DEFAULT_FILE, ConnectOptions, read_node_acce
 from clusterboot.cli.process import run_async, write_stdout
 from clusterboot.cli.shell import Shell
 from clusterboot.errors import Exit, Problem, UsageError, usage_error, warning
+from clusterboot.render.words import set_hint_file
 from clusterboot.runner.file_or_address import is_address
 
 if TYPE_CHECKING:
@@ -157,6 +158,7 @@ def init(
     if not to_stdout:
         topology_file.write(file, text, replace=force)
         written_file = str(file)
+        set_hint_file(file)
     next_command = f"clusterboot {next_step} {shlex.quote(str(file))}"
     result = InitResult(
         file=written_file,

@@ -289,7 +289,9 @@ def _discover(shell: Shell, source: str, options: ConnectOptions, login: Login) 
     topology = load_generated(text, source)
     # The user has no file, so a line and column would point nowhere.
     warnings = tuple(problem._replace(location=None) for problem in topology.warnings)
-    topology = topology._replace(warnings=warnings)
+    # The other warnings of `described` are about writing a file. The look reports those members itself.
+    notes = tuple(problem for problem in described.warnings if problem.kind is Kind.NOTE)
+    topology = topology._replace(warnings=warnings + notes)
     # The seed's login is the only one known, so use it for every node.
     credentials = {node.name: seed_access.credentials[seed.name] for node in topology.all_nodes}
     return Access(topology, credentials, seed_access.deadline)

@@ -15,16 +15,17 @@ from types import MappingProxyType
 from clusterboot.base.addresses import BUS_OFFSET, Endpoint, is_ip_address, is_loopback
 from clusterboot.base.command_lines import REBALANCE, STATUS
 from clusterboot.base.slots import NO_SLOTS, SLOT_COUNT, Slots
-from clusterboot.base.wording import inflect, it_or_them, join_few
+from clusterboot.base.wording import inflect, it_or_them, join_few, with_verb
 from clusterboot.core.goal.situation import root_primary
 from clusterboot.core.nodes.addressing import address_contradictions
 from clusterboot.core.nodes.replication_history import was_promoted
 from clusterboot.core.nodes.views import Peer, View, Views
 from clusterboot.core.plan.shares import plan_moves
 from clusterboot.core.plan.spread import closeness
-from clusterboot.errors import Problem, warning
+from clusterboot.errors import Kind, Problem, warning
 from clusterboot.topology import Announce, Auth, Node, RetireEntry, Topology
 from clusterboot.topology.model import Secret
+from clusterboot.topology.writer import edit_for_a_share
 
 Answers = Mapping[str, tuple[Endpoint, View]]
 """Maps the ID of each member that answers to the address that was dialed and to the member's view."""
@@ -33,7 +34,7 @@ Answers = Mapping[str, tuple[Endpoint, View]]
 def describe_cluster(
     answers: Answers, local_ips: Mapping[str, str] = MappingProxyType({}), *, exact_slots: bool = False
 ) -> Topology:
-    """Return the topology of a cluster, with warnings about members that do not answer.
+    """Return the topology of a cluster, with warnings about silent members and empty primaries.
 
     Primaries are ordered by their slots, and each primary is followed by its replicas. A member that does not
     answer is still included, based on what other nodes report about it. Such a member goes under `retire`
@@ -61,13 +62,15 @@ def describe_cluster(
             shard = [node._replace(shard=f"s{number}") for node in shard]
         listed += shard
         silent += [nodes[id_].name for id_ in ids if id_ not in answers]
-    return Topology(
+    topology = Topology(
         nodes=tuple(listed),
         replicas=min(sizes) - 1,
         slots="auto" if any(owned.values()) else "none",
         retire=tuple(RetireEntry(name=id_, id=id_) for id_ in gone),
-        warnings=tuple(_warnings(silent, gone)),
     )
+    empty = [nodes[id_].name for id_ in shards if declared_slots[id_] == NO_SLOTS and id_ in answers]
+    warnings = (*_warnings(silent, gone), *_empty_primary_notes(empty, topology))
+    return topology._replace(warnings=warnings)
 
 
 def _shards(ids: Sequence[str], members: Mapping[str, Peer], answers: Answers) -> dict[str, list[str]]:
@@ -305,3 +308,12 @@ def _warnings(silent: Sequence[str], gone: Sequence[str]) -> Iterator[Problem]:
         forget = f"'{REBALANCE}' then makes the cluster forget it"
         hint = f"if a node is permanently lost, uncomment it under 'retire'; {forget}"
         yield warning("members-gone", message, gone[0], hint=hint)
+
+
+def _empty_primary_notes(empty: Sequence[str], topology: Topology) -> Iterator[Problem]:
+    """Yield how empty primaries get slots. They may be spares, so this shows no fault."""
+    if empty:
+        message = f"{with_verb(empty, 'has')} no slots, so {inflect('it serves', empty)} no keys."
+        hint = f"to give {it_or_them(empty)} a share, edit the topology: {edit_for_a_share(topology)}. "
+        hint += f"Then run '{REBALANCE}'"
+        yield warning("primary-without-slots", message, empty[0], hint=hint, kind=Kind.NOTE)

@@ -13,11 +13,12 @@ from hypothesis import strategies as st
 
 from clusterboot.base.addresses import Endpoint
 from clusterboot.base.slots import ALL_SLOTS, split_by_weight
+from clusterboot.core.diagnosis.health import faults_among
 from clusterboot.core.goal.adopt import adopt_cluster
 from clusterboot.core.goal.describe import Answers, describe_cluster
 from clusterboot.core.nodes.views import Views
 from clusterboot.core.plan.placement import place_nodes
-from clusterboot.core.plan.steps import Failover, Plan, plan_steps
+from clusterboot.core.plan.steps import Failover, MoveSlots, Plan, plan_steps
 from clusterboot.topology import Announce, Node, Topology, load
 from clusterboot.topology.writer import live_cluster_yaml
 from tests.core.plan.samples import described
@@ -153,6 +154,42 @@ def test_each_line_of_a_shard_has_its_slots():
         "replicas: 1  # per primary; applies to nodes that you add\n"
         "# primaries: 2  # if set, --rebalance changes the number of primaries to match\n"
     )
+
+
+@pytest.mark.parametrize(
+    ("replica_counts", "weights", "edit"),
+    [
+        ((0, 0, 0, 0), [1, 1, 1, 0], "'slots: none'"),
+        ((1, 1, 1, 1), [1, 1, 1, 0], "'slots: none'"),
+        ((1, 1, 1, 0, 0), [1, 1, 1, 0, 0], "'slots: none'"),
+        ((1, 1, 1, 1), [2, 1, 1, 0], "'slots'"),
+    ],
+)
+def test_empty_primaries_get_their_share_after_the_advised_edit(replica_counts, weights, edit):
+    world = cluster(*shards_of(*replica_counts, weights=weights))
+    topology = describe_cluster(answers(world))
+    text = live_cluster_yaml(topology, "10.0.0.1:7001")
+    [note] = topology.warnings
+    assert f"delete {edit} from every node" in note.hint
+    assert f"# To give it its share, delete {edit} from every node" in text
+    pattern = ", slots: none" if "none" in edit else ", slots: [^}]*"
+    views = Views({view.name: view for _, view in answers(world).values()})
+    [moves] = adopt_cluster(load(re.sub(pattern, "", text), "t.yaml"), views, rebalance=True).stages
+    receivers = {step.peer for step in moves if isinstance(step, MoveSlots)}
+    assert receivers >= {view.name for view in views.primaries if not view.me.slots}
+
+
+def test_an_empty_primary_is_no_fault_and_a_mesh_has_none():
+    [note] = describe_cluster(answers(cluster(Server("a", slots=ALL_SLOTS), Server("b")))).warnings
+    assert note.message == "10.0.0.1:7002 has no slots, so it serves no keys."
+    assert note.hint == (
+        "to give it a share, edit the topology: delete 'slots: none' from every node. "
+        "Then run 'clusterboot up TOPOLOGY --rebalance'"
+    )
+    assert faults_among([note]) == []
+    mesh = describe_cluster(answers(cluster(Server("a"), Server("b"))))
+    assert mesh.warnings == ()
+    assert "share" not in live_cluster_yaml(mesh, "10.0.0.1:7001")
 
 
 def test_a_backup_describes_even_slots_exactly():

@@ -20,7 +20,8 @@ def describes(folder: Path, address: str, *options: str | Path) -> str:
     The topology must be valid and the cluster Ready, with no command to send and no slot to move.
     """
     file = folder / "found.yaml"
-    assert run("init", file, "--from", address, *options).err == ""
+    written = run("init", file, "--from", address, *options)
+    assert (written.err != "") == ("slots: none}" in file.read_text())
     assert run("validate", file).err == ""
     assert run("up", file, "-o", "json").json()["steps"] == []
     dry = run("up", file, "--dry-run", "--rebalance", "-o", "json").json()
@@ -70,3 +71,19 @@ def test_init_describes_a_cluster_with_tls_and_other_bus_ports(start: Start, tmp
     assert {(node.host, node.port, node.bus_port) for node in nodes} == {
         ("localhost", *ports) for ports in zip(secure, bus, strict=True)
     }
+
+
+@pytest.mark.about("growing")
+def test_an_empty_primary_gets_its_share_by_following_the_note(nodes: Take, tmp_path: Path) -> None:
+    two = nodes(2)
+    owner, empty = two.addresses
+    two.ready_up(two.file(nodes=two.entries(slots=("0-16383", "none"))))
+    file = tmp_path / "found.yaml"
+    assert f"note: {empty} has no slots" in run("status", owner).err
+    assert "primary-without-slots" not in run("status", owner, "--check", exit=None).out
+    advice = run("init", file, "--from", owner).err
+    assert "delete 'slots: none'" in advice
+    assert f"clusterboot up {file} --rebalance" in advice
+    assert "primary-without-slots" not in run("status", file).err
+    file.write_text(file.read_text().replace(", slots: none", ""))
+    assert run("up", file, "--rebalance", "-o", "json").json()["moved"]["slots"] == 8192
