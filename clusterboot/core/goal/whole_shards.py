@@ -104,6 +104,8 @@ def _is_set_up_as_replica(view: View, topology: Topology, views: Views) -> bool:
         missing.append("masterauth")
     if topology.tls and not _is_on(view, "tls-replication"):
         missing.append("tls-replication")
+    if not missing:
+        return True
     # A replica that works without a setting shows that this cluster does not need it.
     working = [other for other in views.values() if other.me.is_replica and other.in_sync]
     return all(any(not _is_on(other, setting) for other in working) for setting in missing)
