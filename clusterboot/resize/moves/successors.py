@@ -26,7 +26,12 @@ from clusterboot.errors import NodeFailed
 from clusterboot.events import Note, Reporter
 from clusterboot.resize.moves import slot_owners
 from clusterboot.resize.moves.conflicting_values import OutdatedKeys, outdated_keys
-from clusterboot.resize.moves.slot_owners import AnnounceOwner, send_setslot, wait_for_agreement
+from clusterboot.resize.moves.slot_owners import (
+    AnnounceOwner,
+    replicates_setslot,
+    send_setslot,
+    wait_for_agreement,
+)
 from clusterboot.wire.ask import FAST_POLL_SECONDS, INFO_REPLICATION, Asker
 from clusterboot.wire.replies import Command, Rejected
 
@@ -213,8 +218,8 @@ class Successors:
     ) -> View:
         """Wait until `dead` is back as a primary or a replica is promoted, and return that primary's view.
 
-        The `setslots` are sent to the new primary while its writes are paused. If the pause succeeded, the
-        keys from `find_outdated` are also deleted there before clients can write again.
+        The new primary gets the `setslots`. Its writes are paused until its slots are open. If the pause
+        succeeded, the keys from `find_outdated` are also deleted there before clients can write again.
         """
         shard = self._shard_by_primary_id[dead.id]  # includes `dead`, which may come back as the primary
         waiting = [
@@ -227,8 +232,15 @@ class Successors:
                 task.cancel()
             await asyncio.gather(*waiting, return_exceptions=True)
         finished_task = done.pop()
-        promoted_name = finished_task.result()
-        return await self._wait_until_loaded(promoted_name)
+        promoted = finished_task.result()
+        if setslots:
+            # A node that replicates SETSLOT cannot finish it while that node or one of its replicas is
+            # paused. So it gets the `setslots` only now that no pause is renewed any more. It has inherited
+            # the slots' states, so clients can already write safely.
+            after_pause = setslots if replicates_setslot(promoted) else ()
+            with suppress(NodeFailed):  # the look below finds out whether the node has died too
+                await self._fleet.ask(promoted.name, _CLIENT_UNPAUSE, *after_pause)
+        return await self._wait_until_loaded(promoted.name)
 
     async def _wait_until_loaded(self, name: str) -> View:
         """Return a node's view once it has loaded its data."""
@@ -242,8 +254,8 @@ class Successors:
 
     async def _wait_for_promotion(
         self, view: View, setslots: Sequence[Command], find_outdated: FindOutdated | None
-    ) -> str:
-        """Wait until a node is a primary, then send it the `setslots` and delete its outdated keys.
+    ) -> View:
+        """Wait until a node is a primary, then do what needs its writes paused, and return `view`.
 
         Raises NodeFailed if another node answers at its address.
         """
@@ -262,14 +274,14 @@ class Successors:
                 raise node_changed_error(view, "another node answers at its address")
             if parse_fields(replication).get("role") == "master":
                 if not setslots:
-                    return name
+                    return view
                 with suppress(NodeFailed):  # keep waiting, because the node may come back
-                    await self._fleet.ask(name, *setslots)
+                    if not replicates_setslot(view):
+                        await self._fleet.ask(name, *setslots)
                     is_paused = pause_replies == ["OK"]
                     if find_outdated is not None and is_paused:
                         await self._delete_outdated(view, find_outdated)
-                    await self._fleet.ask(name, _CLIENT_UNPAUSE)
-                    return name
+                    return view
             await asyncio.sleep(FAST_POLL_SECONDS)
 
     async def _delete_outdated(self, view: View, find_outdated: FindOutdated) -> None:

@@ -70,6 +70,7 @@ class Striker:
     def __init__(self, last: str, moment: str, *, with_helper: bool) -> None:
         self._last, self._moment, self._with_helper = last, moment, with_helper
         self._count = 0
+        self._was_due = False
         self.helper: int | None = None
         self.strikes_after_sending = False
 
@@ -78,7 +79,8 @@ class Striker:
         counts = moving(commands) if self._moment.startswith("kill:") else changing(commands)
         self._count += counts
         names = (" ".join(command[:words]) for command in commands for words in (1, 2))
-        due = counts and self._last in (str(self._count), *names)
+        due = counts and not self._was_due and self._last in (str(self._count), *names)
+        self._was_due |= due
         self.strikes_after_sending = due and self._moment == "sent"
         return due
 
