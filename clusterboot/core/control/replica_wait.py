@@ -8,8 +8,9 @@ from dataclasses import replace
 
 from clusterboot.base.deadline import Deadline, note_progress
 from clusterboot.base.wording import duration
-from clusterboot.core.nodes.parsing import parse_fields, parse_nodes
+from clusterboot.core.nodes.parsing import parse_fields, parse_info, parse_nodes
 from clusterboot.core.nodes.replication_history import is_in_sync_with
+from clusterboot.core.nodes.saves import sync_progress
 from clusterboot.core.nodes.views import Peer, View, Views, to_int
 from clusterboot.errors import NodeFailed, Problem, node_problem
 from clusterboot.wire import ask
@@ -38,7 +39,8 @@ async def wait_for_replicas(fleet: Asker, target: View, views: Views) -> float:
     time (clusterHandleSlaveMigration). The wait for that replica then ends.
 
     Raises NodeFailed if a replica does not answer, is no longer a replica, or makes no progress for ten
-    seconds. Also raises NodeFailed if all replicas have left the shard.
+    seconds. A full sync counts as progress while it advances. Also raises NodeFailed if all replicas have
+    left the shard.
     """
     synced = (view for view in views.values() if view.me.is_replica and view.in_sync)
     replicas = [view for view in synced if view.me.primary_id == target.id]
@@ -73,6 +75,7 @@ async def _wait_for_replica(fleet: Asker, primary: View, replica: View, stall_se
     """
     written = to_int(primary.info.get("master_repl_offset", ""))
     deadline = Deadline(stall_seconds, bounded=False)
+    sender: View | None = None  # `primary` with its size at the start of a full sync
     while True:
         offset = await _replica_offset(fleet, replica.name, primary.info)
         if offset >= written:
@@ -81,11 +84,37 @@ async def _wait_for_replica(fleet: Asker, primary: View, replica: View, stall_se
             has_left = await _follows_another_primary(fleet, replica, primary)
             if has_left:
                 return False
+            if sender is None:
+                sender = await _with_current_size(fleet, primary)
+            await note_sync_progress(fleet, replica.name, sender, deadline)
         deadline.note_progress(offset)  # extends this wait
         note_progress(offset, key=("replicate", replica.name))  # extends the deadline of the whole run
         if deadline.expired:
             raise NodeFailed(_lag_problem(replica.name, primary=primary.name))
         await asyncio.sleep(FAST_POLL_SECONDS)
+
+
+async def _with_current_size(fleet: Asker, primary: View) -> View:
+    """Return a view with a primary's current keys and memory. A move's target may have been empty before."""
+    [reply] = await fleet.ask(primary.name, ("INFO",))
+    fields, databases = parse_info(reply)
+    return replace(primary, info=fields, databases=databases)
+
+
+async def note_sync_progress(fleet: Asker, replica: str, primary: View, deadline: Deadline) -> None:
+    """If a replica's full sync has advanced, extend `deadline` and the deadline of the whole run."""
+    try:
+        replies = await fleet.ask(replica, ask.INFO_REPLICATION, ask.INFO_PERSISTENCE)
+        fields = parse_fields(*replies)
+        if fields.get("master_link_status") != "down":
+            return
+        [primary_persistence] = await fleet.ask(primary.name, ask.INFO_PERSISTENCE)
+    except NodeFailed:  # a replica answers nothing while it drops its old keys
+        return
+    stage, counters = sync_progress(primary, parse_fields(primary_persistence), fields)
+    has_advanced = deadline.note_progress(*counters, key=(replica, stage))
+    if has_advanced:
+        note_progress()
 
 
 async def _replica_offset(fleet: Asker, name: str, primary: Mapping[str, str]) -> int:

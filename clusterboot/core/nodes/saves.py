@@ -1,4 +1,4 @@
-"""Reads from INFO persistence how far a node has progressed in saving an RDB file or rewriting its AOF."""
+"""Reads from INFO how far a node has progressed in saving an RDB file, rewriting its AOF, or a full sync."""
 
 from __future__ import annotations
 
@@ -14,6 +14,8 @@ _CHILD_PROCESS_FIELDS = (
 )
 # Even a slow disk saves this many bytes of a node's memory per second.
 _MIN_BYTES_PER_SECOND = 10_000_000
+# The INFO fields that grow on a replica during a sync.
+_SYNC_COUNTERS = ("master_sync_read_bytes", "loading_loaded_bytes")
 
 
 def is_saving(persistence: Mapping[str, str]) -> bool:
@@ -69,3 +71,19 @@ def save_progress(node: View, persistence: Mapping[str, str]) -> list[int]:
         else:
             counters += [0, 0]  # each counter keeps its position
     return counters
+
+
+def sync_progress(
+    primary: View, primary_persistence: Mapping[str, str], replica: Mapping[str, str]
+) -> tuple[str, list[int]]:
+    """Return the stage of a replica's full sync, and numbers that rise while that stage is healthy.
+
+    `replica` has the replica's INFO replication and persistence. Read these before `primary_persistence`, so
+    that an earlier save is never mistaken for the save of a started sync.
+    """
+    # A replica gets no data while its primary saves, so the primary's save counts as progress too. In the
+    # stage "waiting", that save is not the sync's own, but an earlier save that the sync has to wait for.
+    stage = "started" if replica.get("master_sync_in_progress") == "1" else "waiting"
+    saved = save_progress(primary, primary_persistence)
+    received = [to_int(replica.get(key, "")) for key in _SYNC_COUNTERS]
+    return stage, [*saved, *received]

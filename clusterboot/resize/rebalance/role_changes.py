@@ -12,20 +12,21 @@ import asyncio
 import re
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
+from functools import partial
 
 from clusterboot.base.command_lines import STATUS
-from clusterboot.base.deadline import Deadline
+from clusterboot.base.deadline import Deadline, note_progress
 from clusterboot.base.wording import duration
 from clusterboot.core.control.act import Actor
 from clusterboot.core.control.boost import Boost, Helper
 from clusterboot.core.control.grace import revert_on_failure
-from clusterboot.core.control.replica_wait import read_replication, role_changed_error
+from clusterboot.core.control.replica_wait import note_sync_progress, read_replication, role_changed_error
 from clusterboot.core.control.write_disks import wait_for_aof
 from clusterboot.core.goal.examine import Goal
 from clusterboot.core.nodes.borrowed import DEFAULTS, SYNC_DELAY
 from clusterboot.core.nodes.parsing import parse_fields
 from clusterboot.core.nodes.replication_history import is_in_sync_with
-from clusterboot.core.nodes.saves import save_progress
+from clusterboot.core.nodes.saves import sync_progress
 from clusterboot.core.nodes.views import View, Views, group_pairs, to_int
 from clusterboot.core.nodes.waiting_replicas import rejects_reads
 from clusterboot.core.observe.look import look_at
@@ -40,12 +41,12 @@ from clusterboot.wire.replies import Command, Rejected
 
 # Max seconds that a sync may go without progress. A busy primary needs a long time for its snapshot.
 _STALL_SECONDS = 60.0
-# The INFO fields that grow on a replica during a sync.
-_SYNC_COUNTERS = ("master_sync_read_bytes", "loading_loaded_bytes")
 # Max bytes that a replica may lag when it is asked to take over. Clients are paused until it catches up.
 _MAX_LAG_BYTES = 1_000_000
-# Max seconds to wait until a replica is in sync and within that lag.
+# Max seconds that a replica may go without progress until it is in sync and within that lag.
 _LAG_SECONDS = 10.0
+# Seconds until a wait before or after a failover is reported.
+_QUIET_SECONDS = 5.0
 # Max seconds for `send_or_fail` to retry a rejected step. A node may not know its new primary yet.
 _SEND_SECONDS = 10.0
 # Max seconds for a restarted replica to ask for its sync.
@@ -61,10 +62,10 @@ async def fail_over(
     """Make a replica take over from its primary, and return once all nodes in `views` agree.
 
     The replica must be in sync, and FORCE and TAKEOVER are never used. The caller has already saved the
-    replica's keys to disk (`control/on_disk`). While it is too early for the failover, `report_waiting` is
-    called with the reason.
+    replica's keys to disk (`control/on_disk`). If the failover has to wait, `report_waiting` is called with
+    the reason. A sync before or after the failover may take as long as it makes progress.
 
-    Raises NodeFailed if the replica is not in sync, rejects the command, or has not taken over after two
+    Raises NodeFailed if a sync stalls, or if the replica rejects the command or has not taken over after two
     attempts.
     """
     replica = views[step.node]
@@ -75,7 +76,7 @@ async def fail_over(
         await asyncio.sleep(1.0)
     attempt_seconds = _failover_timeout(replica)
     for _ in range(_FAILOVER_ATTEMPTS):
-        await _wait_until_fit(fleet, step, replica, report_waiting)
+        await _wait_until_fit(fleet, step, views, report_waiting)
         rejected = await actor.send([step], views)
         if rejected:
             raise NodeFailed(actor.rejections[step])
@@ -88,7 +89,7 @@ async def fail_over(
         # Roles spread through pings. A node pings every other node within half the node timeout, so two node
         # timeouts cover several rounds. The old primary then has to sync.
         agree_seconds = 2 * node_timeout + _STALL_SECONDS
-        await _wait_or_fail(lambda: _disagreement(fleet, views, step), step, agree_seconds)
+        await _wait_or_fail(partial(_disagreement, fleet, views, step), step, agree_seconds, report_waiting)
         return
     tries = f"{_FAILOVER_ATTEMPTS} attempts of {duration(attempt_seconds)}"
     message = f"{step.node} did not take over from {step.peer} in {tries}: the servers aborted the failover."
@@ -98,7 +99,7 @@ async def fail_over(
 
 
 async def _wait_until_fit(
-    fleet: Asker, step: Failover, replica: View, report_waiting: Callable[[str], None]
+    fleet: Asker, step: Failover, views: Views, report_waiting: Callable[[str], None]
 ) -> None:
     """Wait until a replica has nearly all of its primary's writes, and until its AOF is complete.
 
@@ -109,11 +110,12 @@ async def _wait_until_fit(
         if isinstance(event, Note):
             report_waiting(event.text)
 
-    await _wait_or_fail(lambda: _lag_reason(fleet, step), step, _LAG_SECONDS)
-    has_aof = await wait_for_aof(fleet, replica, report)
+    lag_reason = partial(_lag_reason, fleet, views, step)
+    await _wait_or_fail(lag_reason, step, _LAG_SECONDS, report_waiting)
+    has_aof = await wait_for_aof(fleet, views[step.node], report)
     if has_aof:
         # The replica may have fallen behind during the wait for its AOF.
-        await _wait_or_fail(lambda: _lag_reason(fleet, step), step, _LAG_SECONDS)
+        await _wait_or_fail(lag_reason, step, _LAG_SECONDS, report_waiting)
 
 
 def _retry_hint(replica: View, scope: str) -> str:
@@ -181,27 +183,55 @@ async def _election_delay(fleet: Asker, view: View, link_age: int) -> float:
     return max(0.0, _election_interval(view) - link_age)
 
 
-async def _wait_or_fail(check: Callable[[], Awaitable[str | None]], step: Failover, seconds: float) -> None:
-    """Poll `check` until it returns None. After `seconds`, raise NodeFailed with the last reason."""
-    reason = await poll_while(check, seconds)
-    if reason:
-        message = f"gave up waiting after {duration(seconds)}: {reason}."
-        hint = f"check the logs of {step.node} and {step.peer}, then rerun the same command"
-        raise NodeFailed.of("failover-incomplete", message, node=step.node, hint=hint)
+async def _wait_or_fail(
+    check: Callable[[Deadline], Awaitable[str | None]],
+    step: Failover,
+    seconds: float,
+    report_waiting: Callable[[str], None],
+) -> None:
+    """Poll `check` until it returns None. `check` notes any progress on the deadline that it is given.
+
+    After `seconds` without progress, raises NodeFailed with the last reason.
+    """
+    deadline = Deadline(seconds, bounded=False)
+    has_reported = False
+
+    async def must_wait() -> bool:
+        nonlocal has_reported
+        reason = await check(deadline)
+        if reason is None:
+            return False
+        if deadline.expired:
+            message = f"gave up waiting after {duration(seconds)} without progress: {reason}."
+            hint = f"check the logs of {step.node} and {step.peer}, then rerun the same command"
+            raise NodeFailed.of("failover-incomplete", message, node=step.node, hint=hint)
+        if deadline.elapsed > _QUIET_SECONDS and not has_reported:
+            has_reported = True
+            report_waiting(f"waiting, because {reason}")
+        return True
+
+    await poll_while(must_wait)
 
 
-async def _lag_reason(fleet: Asker, step: Failover) -> str | None:
-    """Return why a replica is not ready to take over, or None if it is."""
+async def _lag_reason(fleet: Asker, views: Views, step: Failover, deadline: Deadline) -> str | None:
+    """Return why a replica is not ready to take over, or None if it is. Notes its progress on `deadline`."""
     replica_info, primary_info = await asyncio.gather(
         read_replication(fleet, step.node), read_replication(fleet, step.peer)
     )
     # Check that the replica still follows this primary. A replica takes over whichever shard it is in by now.
     if not is_in_sync_with(replica_info, primary_info):
+        await note_sync_progress(fleet, step.node, views[step.peer], deadline)
         return f"{step.node} is not in sync with {step.peer}"
     primary_offset = to_int(primary_info.get("master_repl_offset", ""))
     replica_offset = to_int(replica_info.get("slave_repl_offset", ""))
     lag = primary_offset - replica_offset
-    return f"{step.node} is {lag} bytes behind {step.peer}" if lag > _MAX_LAG_BYTES else None
+    if lag <= _MAX_LAG_BYTES:
+        return None
+    # Only a new low counts as progress. The offset also rises on a replica that falls further behind.
+    has_advanced = deadline.note_progress(-lag, key="lag")
+    if has_advanced:
+        note_progress()  # for the deadline of the whole run
+    return f"{step.node} is {lag} bytes behind {step.peer}"
 
 
 def _failover_timeout(view: View) -> float:
@@ -218,13 +248,17 @@ async def _is_replica(fleet: Asker, name: str) -> bool:
     return fields.get("role") != "master"
 
 
-async def _disagreement(fleet: Asker, views_before: Views, step: Failover) -> str | None:
+async def _disagreement(fleet: Asker, views_before: Views, step: Failover, deadline: Deadline) -> str | None:
     """Return why a failover is incomplete, or None once all nodes see it and the old primary is in sync.
 
-    Raises NodeFailed if the failover has been undone.
+    Notes the progress of the shard's syncs on `deadline`. Raises NodeFailed if the failover has been undone.
     """
-    promoted_id = views_before[step.node].id
+    new_primary = views_before[step.node]
+    promoted_id = new_primary.id
     demoted_id = views_before[step.peer].id
+    # The other replicas may need a full sync too, and a look counts them as away while they load it.
+    for name in sorted(views_before.shard_of(views_before[step.peer]) - {step.node}):
+        await note_sync_progress(fleet, name, new_primary, deadline)
     look = await look_at(fleet, views_before)
     if look.away:
         problem = next(iter(look.away.values()))
@@ -439,7 +473,6 @@ async def _sync_state(fleet: Asker, step: Replicate, primary: View) -> tuple[str
     has the counters [0], because `Deadline.note_progress` treats a call without counters as progress.
     """
     try:
-        # Ask the replica first, so that an earlier save is never mistaken for the save of a started sync.
         replication, persistence, nodes = await fleet.ask(
             step.node, ask.INFO_REPLICATION, ask.INFO_PERSISTENCE, ask.CLUSTER_NODES
         )
@@ -458,9 +491,5 @@ async def _sync_state(fleet: Asker, step: Replicate, primary: View) -> tuple[str
     is_primary_confirmed = not isinstance(nodes, Rejected)  # an error reply has no line to check above
     if is_primary_confirmed and fields.get("master_link_status") == "up":
         return None, "done", []
-    # A replica gets no data while its primary saves, so the primary's save counts as progress too. In the
-    # stage "waiting", that save is not the sync's own, but an earlier save that the sync has to wait for.
-    stage = "started" if fields.get("master_sync_in_progress") == "1" else "waiting"
-    saved = save_progress(primary, parse_fields(primary_persistence))
-    received = [to_int(fields.get(key, "")) for key in _SYNC_COUNTERS]
-    return "the replication link is not up", stage, [*saved, *received]
+    stage, counters = sync_progress(primary, parse_fields(primary_persistence), fields)
+    return "the replication link is not up", stage, counters
