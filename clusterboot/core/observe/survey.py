@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import re
 from contextlib import AbstractAsyncContextManager
 from dataclasses import replace
 from shlex import quote
 
 from clusterboot.base.addresses import BUS_PROTECTED_MODE, Endpoint
 from clusterboot.base.causes import Cause
+from clusterboot.base.deadline import note_progress
 from clusterboot.base.wording import count_of, join_words
 from clusterboot.core.nodes import parsing
 from clusterboot.core.nodes.borrowed import SETTINGS
@@ -74,6 +76,8 @@ _HISTORY_COMMANDS = {
 }
 _PROMOTING_COMMANDS = ("cluster|failover", "cluster|reset")
 _IMPORTING_COMMANDS = ("restore", "restore-asking", "cluster|syncslots")
+# INFO has this field only while the node is loading.
+_LOADED_BYTES = re.compile(r"\nloading_loaded_bytes:(\d+)")
 _MIN_REPLICAS: Command = ("CONFIG", "GET", "min-replicas-to-write")
 
 
@@ -83,6 +87,7 @@ async def survey(fleet: Asker, name: str, gate: AbstractAsyncContextManager[obje
     `gate` limits how many long replies are in flight.
     """
     info_reply, cluster = await fleet.ask(name, *ask.FIRST_QUERIES)
+    _note_loading(name, info_reply)
     if isinstance(cluster, Rejected):
         raise_problems([sentinel_problem(name, info_reply)])  # raises only for a Sentinel
         problem = await _cluster_info_problem(fleet, name, info_reply, cluster)
@@ -160,6 +165,13 @@ def sentinel_problem(name: str, info: Reply) -> Problem | None:
     else:
         hint = "use the address of a server with the keys; this Sentinel monitors none"
     return node_problem("is-sentinel", f"{name} is a Sentinel, which has no keys.", name, hint=hint)
+
+
+def _note_loading(name: str, info_reply: Reply) -> None:
+    """Count the bytes that a node has loaded as progress, because a run waits for a node that is loading."""
+    loaded = _LOADED_BYTES.search(as_text(info_reply))
+    if loaded:
+        note_progress(int(loaded[1]), key=("loading", name))
 
 
 async def _cluster_info_problem(fleet: Asker, name: str, info: Reply, refused: Rejected) -> Problem:

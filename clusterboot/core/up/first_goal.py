@@ -67,10 +67,10 @@ async def _examine_all(run: Run) -> Goal:
     """
     # Allow some time past the deadline, so that the connection and reply timeouts expire first. Their errors
     # say more about a node than the deadline's error does.
-    until = run.deadline.end + _OVERTIME_SECONDS
+    look = await _wait_for_all(run, until=run.deadline.end + _OVERTIME_SECONDS)
+    until = run.deadline.end + _OVERTIME_SECONDS  # a node's progress in loading may have moved the deadline
     fleet = run.fleet
     recorded = run.request.recorded_settings
-    look = await _wait_for_all(run, until)
     views = await reach_by_one_family(fleet, run.members.listed, look.views)
     # Resolve after the look, because in a container network a hostname resolves only once its node runs.
     listed = await _resolve_hosts(run, run.members.listed, views)
@@ -106,11 +106,12 @@ async def _wait_for_all(run: Run, until: float) -> Look:
     _check_away(run, look)
     if look.away:  # these nodes are loading their data
         run.report(waiting_note(look.away))
+    while look.away:
+        # Read the deadline again for each look, because progress in loading may move it.
         async with asyncio.timeout_at(run.deadline.end):
-            while look.away:
-                await asyncio.sleep(RETRY_SECONDS)
-                look = await look_at(run.fleet, listed.names)
-                _check_away(run, look)
+            await asyncio.sleep(RETRY_SECONDS)
+            look = await look_at(run.fleet, listed.names)
+        _check_away(run, look)
     return look
 
 

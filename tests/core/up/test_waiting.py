@@ -215,6 +215,24 @@ def test_nodes_that_answer_only_after_seconds_are_named_at_the_deadline(command:
     assert (fleet.changes, ended.seconds < 4) == ([], True)
 
 
+@pytest.mark.parametrize("advances", [True, False])
+def test_loading_counts_as_progress_while_it_advances(advances: bool) -> None:
+    fleet = Fleet()
+
+    def load(name: str, command: Command) -> Reply:
+        seconds = int(now() - 1000)
+        if name == "b" and command == ("INFO",) and seconds < 9:
+            return f"redis_version:7.0.15\r\nloading:1\r\nloading_loaded_bytes:{seconds if advances else 1}"
+        return None
+
+    fleet.instead = load
+    ended = up(fleet, timeout=4, bounded=False)
+    if advances:
+        assert ended.result
+    else:
+        assert LOADING in [problem.code for problem in ended.ended.problems]
+
+
 async def test_a_node_that_answers_while_it_loads_is_named_at_the_beginning_and_at_the_end() -> None:
     """Valkey 9.1 behaves this way."""
     fleet = Fleet("a")
