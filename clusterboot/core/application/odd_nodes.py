@@ -1,7 +1,7 @@
 """Picks the nodes to blame when a value differs between nodes. Pure.
 
-No server records whether it is new. But new nodes join the shards of the retiring nodes that they replace. So
-a shard's retiring nodes stand for how that shard used to be.
+No server records whether it is new. While nodes have yet to join, all members are old ones. Afterward, a
+shard's retiring nodes stand for how that shard used to be.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection, Hashable, Iterable, Iterator, Mapping, Sequence
 
 from clusterboot.base.wording import join_words
-from clusterboot.core.nodes.views import Views, group_pairs
+from clusterboot.core.nodes.views import View, Views, group_pairs
 
 
 def odd_groups(
@@ -17,23 +17,22 @@ def odd_groups(
 ) -> Iterator[tuple[list[str], list[str]]]:
     """For each unusual value, yield the nodes that have that value and the nodes that have the usual value.
 
-    The usual value is the most common value among the nodes that stand for a shard. So new nodes cannot
-    outvote the existing ones, however many join. `leaving` has the retiring nodes.
+    The usual value is the most common value among the old nodes of all shards. So new nodes cannot outvote
+    them, however many join. `leaving` has the retiring nodes.
     """
     groups = group_pairs((value, name) for name, value in values.items()).values()
     if len(groups) < 2:
         return
     shards = _current_shards(views, leaving)
     members = {name for shard in shards for name in shard}
-    voters = {name for shard in shards for name in _standing_for(shard, leaving)}
+    voters = {name for shard in _old_nodes(shards, views, leaving) for name in shard}
     owners = {name for name in members if views[name].me.slots}
 
     def weight(names: list[str]) -> tuple[int, ...]:
-        """Rank a group by its voters. Break ties by members of shards, retiring nodes, owners and size."""
+        """Rank a group by its voters. Break ties by members of shards, owners and size."""
         return (
             len(voters.intersection(names)),
             len(members.intersection(names)),
-            len(set(leaving).intersection(names)),
             len(owners.intersection(names)),
             len(names),
         )
@@ -58,9 +57,7 @@ def less_protected(
     safe_shards = [shard for shard in shards if any(name in protected for name in shard)]
     if not safe_shards or len(safe_shards) < len(shards) / 2:
         return  # the protection was an exception
-    outside = {name for name, view in views.items() if len(view.peers) == 1 and not view.me.slots}
-    # While nodes have yet to join, all members are old ones.
-    former_shards = safe_shards if outside else [_standing_for(shard, leaving) for shard in safe_shards]
+    former_shards = _old_nodes(safe_shards, views, leaving)
     was_everywhere = all(name in protected for shard in former_shards for name in shard)
     # Otherwise, as with an AOF only on replicas, one node per shard is enough.
     needed = max(map(len, former_shards)) if was_everywhere else 1
@@ -71,7 +68,7 @@ def less_protected(
         if was_everywhere:
             yield from lacking
         else:  # spare the nodes that may have always done without
-            joining = [name for name in lacking if name in outside]
+            joining = [name for name in lacking if _is_outside(views[name])]
             without_slots = [name for name in lacking if not views[name].me.slots]
             yield from joining or without_slots or lacking
 
@@ -87,9 +84,15 @@ def _current_shards(views: Views, leaving: Collection[str]) -> list[list[str]]:
     return shards
 
 
-def _standing_for(shard: Sequence[str], leaving: Collection[str]) -> Sequence[str]:
-    """Return a shard's retiring nodes, or all of its nodes if none retires."""
-    return [name for name in shard if name in leaving] or shard
+def _old_nodes(shards: Sequence[list[str]], views: Views, leaving: Collection[str]) -> Sequence[list[str]]:
+    """Return the nodes of each shard that stand for how it used to be."""
+    if any(_is_outside(view) for view in views.values()):
+        return shards
+    return [[name for name in shard if name in leaving] or shard for shard in shards]
+
+
+def _is_outside(view: View) -> bool:
+    return len(view.peers) == 1 and not view.me.slots
 
 
 def name_group(names: Sequence[str]) -> str:

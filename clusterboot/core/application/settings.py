@@ -125,7 +125,7 @@ class _Nodes:
             return problem.with_hint(hint, commands=commands)
         if setting in ("appendonly", "save") and _is_off(new):
             return problem.with_hint(f"turn it on for the other nodes too, {_THEN_IN_FILES}")
-        if any(name in self.retiring for name in usual):
+        if all(name in self.retiring for name in usual):
             return problem.with_hint(f"set the retiring nodes' value on all that differ, {_THEN_IN_FILES}")
         return problem.with_hint(f"give these nodes the same value, {_THEN_IN_FILES}")
 

@@ -150,6 +150,7 @@ def test_what_new_nodes_are_told():
         ("one host, joined", {"defh": AOF}),  # only on replicas
         ("one host, joined", {"af": AOF | {"cluster-node-timeout": "5000"}, "f": NO_AOF}),
         ("one host", {"af": {"cluster-node-timeout": "5000"}}),
+        ("all replicas", {"def": {"cluster-node-timeout": "5000"}}),
     ],
 )
 def test_safer_new_nodes_and_odd_retiring_nodes_get_no_warning(replacement, settings):
