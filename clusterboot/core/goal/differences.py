@@ -6,12 +6,13 @@ Each warning that mentions --rebalance has a matching step in `stages`.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from itertools import chain
 
 from clusterboot.base.command_lines import REBALANCE, UP
 from clusterboot.base.slots import Slots
-from clusterboot.base.wording import count_of, join_few
+from clusterboot.base.wording import count_of, inflect, join_few
+from clusterboot.core.goal.majority import unfit_replicas
 from clusterboot.core.goal.primaries import more_primaries_hint, primaries_value
 from clusterboot.core.goal.situation import Situation, rebalanced_target
 from clusterboot.core.goal.stages import final_owners, slots_owned_and_wanted
@@ -24,7 +25,7 @@ from clusterboot.core.plan.placement import (
     few_primaries_warnings,
     place_nodes,
 )
-from clusterboot.core.plan.primary_spread import crowded_domain
+from clusterboot.core.plan.primary_spread import Domains, crowded_domain
 from clusterboot.core.plan.shared_domains import failure_domains
 from clusterboot.core.plan.shares import SlotsOrWeights, plan_moves, slot_shares
 from clusterboot.core.plan.steps import MoveSlots
@@ -85,35 +86,49 @@ def _roles_differ(situation: Situation) -> Iterator[Problem]:
 
 
 def _majority_at_risk(situation: Situation) -> Iterator[Problem]:
-    """Yield a warning if too many primaries share a zone or a host, and --rebalance would end that.
+    """Yield a warning if too many primaries share a zone or a host, and failovers can end that.
 
     To win an election, a replica needs votes from a majority of the primaries that serve slots.
     """
-    topology = situation.topology
-    places = situation.target.places
+    places = situation.after_run.places
     owners = [name for name, place in places.items() if place.slots]
-    if situation.rebalance or situation.mid_failover or len(owners) < 3:
+    if situation.mid_failover or len(owners) < 3:
         return
-    for domains in failure_domains(topology):
+    for domains in failure_domains(situation.topology):
         crowded = crowded_domain(owners, domains)
         # With two zones or hosts, one of them always has half of the primaries.
         domain_count = len({domains.get(name, name) for name in places})
         if crowded is None or domain_count < 3:
             continue
-        rebalanced = rebalanced_target(situation.as_written, topology, situation.current, situation.views)
-        owners_after = final_owners(topology, situation.current, rebalanced)
-        newcomers = [name for name in owners_after if name not in owners]
-        if not newcomers or crowded_domain(owners_after, domains):
-            continue
-        count = sum(1 for name in owners if domains.get(name) == crowded)
-        message = (
-            f"{count} of {len(owners)} primaries are {crowded}. If they fail together, the "
-            "remaining primaries have no majority, so no replica can take over."
-        )
         hint = f"run '{REBALANCE}' to spread the primaries out again"
-        first = newcomers[0]
-        yield warning("majority-at-risk", message, first, peer=places[first].primary, hint=hint)
-        return
+        successors = _successors_ending_risk(situation, owners, domains)
+        if not successors:
+            successors = unfit_replicas(situation.as_written, places, situation.views, domains)
+            hint = (
+                f"to let {join_few(successors)} take over, check cluster-replica-no-failover, maxmemory and "
+            )
+            hint += f"masterauth in {inflect('its shard', successors)}. Then run '{REBALANCE}'"
+        if successors:
+            count = sum(1 for name in owners if domains.get(name) == crowded)
+            message = (
+                f"{count} of {len(owners)} primaries are {crowded}. If they fail together, the "
+                "remaining primaries have no majority, so no replica can take over."
+            )
+            first = successors[0]
+            yield warning("majority-at-risk", message, first, peer=places[first].primary, hint=hint)
+            return
+
+
+def _successors_ending_risk(situation: Situation, owners: Collection[str], domains: Domains) -> list[str]:
+    """Return the primaries that a later --rebalance would add to `owners`, if no domain is crowded then."""
+    if situation.rebalance:
+        return []  # this run already makes every failover that it can
+    topology = situation.topology
+    rebalanced = rebalanced_target(situation.as_written, topology, situation.current, situation.views)
+    owners_after = final_owners(topology, situation.current, rebalanced)
+    if crowded_domain(owners_after, domains):
+        return []
+    return [name for name in owners_after if name not in owners]
 
 
 def _shards_split(situation: Situation) -> Iterator[Problem]:

@@ -6,14 +6,14 @@ primary, unless the loss of one host or zone would leave too few primaries to el
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping, Sequence
 
 from clusterboot.core.goal.stages import FinalTarget, final_owners, is_movable, spread_replicas
 from clusterboot.core.goal.whole_shards import can_swap_roles
-from clusterboot.core.nodes.versions import mixed_formats, rdb_readable
+from clusterboot.core.nodes.versions import RdbFormats, mixed_formats, rdb_readable
 from clusterboot.core.nodes.views import Views, group_pairs
 from clusterboot.core.plan.placement import Place, Places, declared_primaries, declared_role, placement_of
-from clusterboot.core.plan.primary_spread import Candidates, Choice, fewest_failovers, spread_out
+from clusterboot.core.plan.primary_spread import Candidates, Choice, Domains, fewest_failovers, spread_out
 from clusterboot.core.plan.shared_domains import failure_domains
 from clusterboot.topology import Node, Topology
 
@@ -26,15 +26,24 @@ def with_spread_primaries(
     Only the roles in `as_written` are pinned. `with_roles` also has those chosen for its named shards.
     """
     nodes = {node.name: node for node in as_written.nodes}
-    predecessors = {new: old for old, new in final.successors.items()}
+    formats = mixed_formats(views)
+    predecessors = final.predecessors
     owners = final_owners(with_roles, current, final)
     planned = {predecessors.get(name, name): nodes[name] for name in owners}
-    candidates = dict(_candidates(as_written, current, final, planned, views))
+    replicas = group_pairs(_replicas_by_shard(as_written, current, final))
+    serving = [name for name, place in current.items() if place.slots]
+    pinned = declared_primaries(as_written)
+    candidates = {}
+    for shard in serving:
+        if shard in planned:
+            allowed = _allowed(planned[shard], replicas.get(shard, []), pinned, formats)
+            fit = [node for node in allowed if _is_fit(node.name, shard, as_written, views)]
+            candidates[shard] = [planned[shard], *fit]
 
     failing_over = {shard: members for shard, members in candidates.items() if shard in final.successors}
     choice = spread_out(planned, failing_over)
     # While shards are being added or dissolved, a failover could change which ones. So it waits until then.
-    if planned.keys() == {name for name, place in current.items() if place.slots}:
+    if planned.keys() == set(serving):
         choice = _keeping_majority(as_written, choice, candidates)
 
     changed = {shard: node.name for shard, node in choice.items() if node != planned[shard]}
@@ -43,7 +52,6 @@ def with_spread_primaries(
     replacements = {planned[shard].name: name for shard, name in changed.items()}
     places = _with_replacements(final.placement.places, replacements)
     staying = with_roles.without_leaving
-    formats = mixed_formats(views)
     return final._replace(
         placement=spread_replicas(staying, placement_of(staying, places, formats), formats),
         successors={**final.successors, **changed},
@@ -70,35 +78,44 @@ def _keeping_majority(topology: Topology, choice: Choice, candidates: Candidates
     return choice
 
 
-def _candidates(
-    topology: Topology, current: Places, final: FinalTarget, planned: Choice, views: Views
-) -> Iterator[tuple[str, list[Node]]]:
-    """Yield each shard that has a choice of primaries, with the nodes that may serve it."""
-    pinned = declared_primaries(topology)
+def unfit_replicas(topology: Topology, places: Places, views: Views, domains: Domains) -> list[str]:
+    """Return the replicas that would leave none of the `domains` crowded, but are not fit to take over."""
+    nodes = {node.name: node for node in topology.nodes}
     formats = mixed_formats(views)
-    replicas = group_pairs(_replicas_by_shard(topology, current, final))
-    for shard, primary in planned.items():
-        is_serving = shard in current and bool(current[shard].slots)
-        if primary.name in pinned or not is_serving:
-            continue
-        members = [primary, *replicas.get(shard, ())]
-        eligible = [primary]
-        for node in members[1:]:
-            is_ruled_out = declared_role(node) == "replica" or node.name in topology.barred
-            sent = formats.get(node.name)
-            is_readable = all(rdb_readable(sent, reader=formats.get(member.name)) for member in members)
-            if (
-                is_readable
-                and not is_ruled_out
-                and can_swap_roles(views[node.name], views[shard], topology, views)
-            ):
-                eligible.append(node)
-        yield shard, eligible
+    replicas = group_pairs((place.primary, nodes[name]) for name, place in places.items())
+    primaries = {name: nodes[name] for name, place in places.items() if place.slots}
+    pinned = declared_primaries(topology)
+    candidates = {}
+    for shard, primary in primaries.items():
+        candidates[shard] = [primary, *_allowed(primary, replicas.get(shard, []), pinned, formats)]
+    choice = fewest_failovers(primaries, candidates, domains) or primaries
+    successors = {shard: node.name for shard, node in choice.items() if node.name != shard}
+    return [name for shard, name in successors.items() if not _is_fit(name, shard, topology, views)]
+
+
+def _allowed(
+    primary: Node, replicas: Sequence[Node], pinned: Collection[str], formats: RdbFormats
+) -> list[Node]:
+    """Return the replicas that the topology's roles and the nodes' versions allow to replace `primary`."""
+    if primary.name in pinned:
+        return []
+    readers = [formats.get(node.name) for node in (primary, *replicas)]
+    allowed = []
+    for node in replicas:
+        is_readable = all(rdb_readable(formats.get(node.name), reader) for reader in readers)
+        if is_readable and declared_role(node) != "replica":
+            allowed.append(node)
+    return allowed
+
+
+def _is_fit(replica: str, primary: str, topology: Topology, views: Views) -> bool:
+    """Whether the two nodes' settings allow a failover that the user has not asked for."""
+    return replica not in topology.barred and can_swap_roles(views[replica], views[primary], topology, views)
 
 
 def _replicas_by_shard(topology: Topology, current: Places, final: FinalTarget) -> Iterator[tuple[str, Node]]:
     """Yield each final replica with the shard that it is in when the failovers begin."""
-    predecessors = {new: old for old, new in final.successors.items()}
+    predecessors = final.predecessors
     final_primary_of = final.placement.primary_of
     for node in topology.nodes:
         if node.name not in final_primary_of:

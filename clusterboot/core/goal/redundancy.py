@@ -19,6 +19,7 @@ from clusterboot.core.goal.primaries import primaries_value
 from clusterboot.core.goal.shard_roles import with_live_shard_roles
 from clusterboot.core.goal.stages import FRESH, final_target, slots_owned_and_wanted
 from clusterboot.core.plan.placement import Place, Places
+from clusterboot.core.plan.primary_spread import may_fail
 from clusterboot.core.plan.shared_domains import host_by_node
 from clusterboot.core.results import Forecast
 from clusterboot.errors import Kind, Problem, warning
@@ -133,8 +134,7 @@ def _fatal_domains(places: Places, domains: Mapping[str, str]) -> Iterator[str]:
     owners = _slot_owners(places)
     owners_by_domain = Counter(domains[name] for name in owners if name in domains)
     for domain, count in owners_by_domain.items():
-        survivors = len(owners) - count
-        if survivors <= count:  # the survivors are not a majority
+        if not may_fail(count, len(owners)):
             yield f"{domain}, which has {count} of {len(owners)} primaries"
     with_replica_elsewhere = set()
     for name, place in places.items():

@@ -61,6 +61,11 @@ class FinalTarget(NamedTuple):
     promoted: tuple[str, ...] = ()
     passed_over: frozenset[str] = frozenset()
 
+    @property
+    def predecessors(self) -> dict[str, str]:
+        """The primary that each successor replaces."""
+        return {new: old for old, new in self.successors.items()}
+
 
 def final_target(topology: Topology, current: Places, formats: RdbFormats, *, rebalance: bool) -> FinalTarget:
     """Return the final places of the nodes that stay, given the `current` places of all nodes.
@@ -306,7 +311,7 @@ def next_target(topology: Topology, current: Places, final: FinalTarget) -> Plac
     """Return the next target: existing nodes keep their places, and new nodes go to their final shards."""
     served = union(place.slots for place in current.values())
     at_end = final.placement.places
-    predecessors = {new: old for old, new in final.successors.items()}
+    predecessors = final.predecessors
     unserved: dict[str, Slots] = {}  # the slots that no node serves yet, by the primary that gets them
     for name, place in at_end.items():
         if place.slots:

@@ -44,7 +44,7 @@ class Spread(NamedTuple):
     def risks_majority(self) -> bool:
         """Whether the loss of one zone or host would leave too few primaries for an election."""
         fullest = max(self.zones + self.hosts, default=0)
-        return 2 * fullest >= sum(self.hosts)
+        return not may_fail(fullest, sum(self.hosts))
 
 
 def spread_of(primaries: Collection[Node]) -> Spread:
@@ -117,10 +117,10 @@ def _routes_from(
 def crowded_domain(primaries: Collection[str], domains: Domains) -> str | None:
     """Return a domain with so many of the `primaries` that the others are no majority, if there is one."""
     counts = Counter(domains[name] for name in primaries if name in domains)
-    return next((domain for domain, count in counts.items() if not _may_fail(count, len(primaries))), None)
+    return next((domain for domain, count in counts.items() if not may_fail(count, len(primaries))), None)
 
 
-def _may_fail(count: int, primary_count: int) -> bool:
+def may_fail(count: int, primary_count: int) -> bool:
     """Whether a majority of the primaries is left if `count` of them fail."""
     return primary_count - count > count
 
@@ -165,7 +165,7 @@ def _with_one_fewer(
             continue
         tried.add(target)
         moved = {**choice, shard: node}
-        if _may_fail(counts[target] + 1, len(choice)):
+        if may_fail(counts[target] + 1, len(choice)):
             yield moved
         else:
             yield from _with_one_fewer([*route, target], moved, candidates, domains)

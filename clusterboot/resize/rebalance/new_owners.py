@@ -14,10 +14,11 @@ from clusterboot.resize.handover import check_users, index_warnings
 
 async def check_new_owners(run: Run, steps: Sequence[Step], views: Views) -> None:
     """Raise an error if `steps` would lock clients out, and warn about lesser harm. Changes nothing."""
-    # Skip the check of ACL users in a takeover. A missing user must not delay the recovery from a lost node.
-    if not run.request.take_over:
-        acted = bool(run.actor.done)
-        await check_users(run.fleet, run.topology, views, steps, run.warn, acted=acted)
+    checked = steps
+    if run.request.take_over:
+        # A missing user must not delay the recovery from a lost node. Spreading the primaries can wait.
+        checked = [step for step in steps if isinstance(step, Failover) and step.spreads]
+    await check_users(run.fleet, run.topology, views, checked, run.warn, acted=bool(run.actor.done))
     run.warn(await index_warnings(run.fleet, views, steps))
     # Do not warn about a barred node that the topology declares as a primary.
     barred = run.topology.barred - declared_primaries(run.topology)

@@ -120,6 +120,19 @@ def test_an_unfit_replica_does_not_take_over(info):
     assert outcome(world, file(world, world.servers)) == (ON_HOST_1, "b>a d>c")
 
 
+@pytest.mark.parametrize("rebalance", [False, True])
+def test_the_warning_stays_if_only_unfit_replicas_could_end_the_risk(rebalance):
+    world = on_hosts(CROWDED)
+    top = file(world, world.servers)._replace(barred=frozenset("bf"))
+    adopted, _ = assess(world, top, rebalance=rebalance)
+    [at_risk] = [problem for problem in adopted.target.warnings if problem.code == "majority-at-risk"]
+    assert adopted.stages == ()
+    assert at_risk.hint == (
+        "to let f take over, check cluster-replica-no-failover, maxmemory and masterauth in its shard. "
+        "Then run 'clusterboot up TOPOLOGY --rebalance'"
+    )
+
+
 @pytest.mark.parametrize(("keys", "spreads"), [({}, True), ({"f": P}, False)])
 def test_only_a_failover_that_the_file_asks_for_is_drift(keys, spreads):
     world = on_hosts(CROWDED)

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+from contextlib import ExitStack
+
 import pytest
+from redis import Redis
 
 from tests.harness.ready import wait_ready
 from tests.harness.shards import shards
@@ -14,6 +17,7 @@ pytestmark = pytest.mark.slow
 
 ZONES = "xxyyzzww"
 KEYS = 50
+APP = ("app", "on", ">secret", "~*", "&*", "+@all")
 
 
 def file_of(nodes, indexes, retire=()):
@@ -21,36 +25,43 @@ def file_of(nodes, indexes, retire=()):
     return nodes.file(nodes=entries, replicas=1, retire=[nodes.addresses[index] for index in retire])
 
 
-def primaries(nodes):
+def primaries(nodes, asked=2):
     """The primaries' indexes, in the order of their slots."""
-    serving = [shard for shard in shards(nodes.addresses[2]) if shard.slots]
+    serving = [shard for shard in shards(nodes.addresses[asked]) if shard.slots]
     by_slots = sorted(serving, key=lambda shard: min(shard.slots))
     return [nodes.addresses.index(shard.address) for shard in by_slots]
 
 
-def formed(start, count):
+def formed(start, count, **options):
     """Return the nodes, of which six are a cluster with keys in its first shard."""
-    nodes = start(count, extra=QUICK)
+    nodes = start(count, extra=QUICK, **options)
     run("up", file_of(nodes, range(6)))
     assert primaries(nodes) == [0, 2, 4]
     fill(nodes, 0, range(10), KEYS)
     return nodes
 
 
+def fail_over_first_shard(nodes):
+    """Return the new primary, which shares its zone with another."""
+    [replica] = next(shard.replicas for shard in shards(nodes.addresses[0]) if 0 in shard.slots)
+    elected = nodes.addresses.index(replica)
+    nodes.ok(elected, "CLUSTER", "FAILOVER")
+    nodes.until(lambda: primaries(nodes)[0] == elected, "the replica takes over")
+    wait_ready(nodes.addresses[:6])
+    return elected
+
+
 def test_a_rebalance_spreads_the_primaries_after_a_failover_and_nothing_else_does(start):
     six = formed(start, 6)
     file = file_of(six, range(6))
-    [replica] = next(shard.replicas for shard in shards(six.addresses[0]) if 0 in shard.slots)
-    elected = six.addresses.index(replica)
-    six.ok(elected, "CLUSTER", "FAILOVER")
-    six.until(lambda: primaries(six)[0] == elected and not six.why_not_ready(), "all nodes see the failover")
+    elected = fail_over_first_shard(six)
 
     for command in ("status", "up"):
         warnings = run(command, file).err
         assert f"run 'clusterboot up {file} --rebalance' to spread" in warnings
         assert "no action needed" not in warnings
     preview = run("up", file, "--rebalance", "--dry-run", "--exit-code")
-    assert f"in place of {replica}, to spread the primaries" in preview.out
+    assert f"in place of {six.addresses[elected]}, to spread the primaries" in preview.out
     assert primaries(six) == [elected, 2, 4]
 
     assert run("up", file, "--rebalance", "-o", "json").codes("warnings") == []
@@ -67,3 +78,29 @@ def test_a_new_zone_gets_the_primary_of_the_zone_that_it_replaces(start):
     wait_ready(eight.addresses[2:])
     successor, *others = primaries(eight)
     assert (ZONES[successor], others, eight.ok(successor, "DBSIZE")) == ("w", [2, 4], KEYS)
+
+
+def test_a_takeover_gives_no_shard_to_a_new_zone_that_would_reject_the_application(start):
+    eight = formed(start, 8, node_timeout=3000)
+    zone = ZONES[fail_over_first_shard(eight)]
+    lost = [index for index in range(6) if ZONES[index] == zone]
+    survivors = [index for index in range(6) if index not in lost]
+    for index in lost:
+        eight.servers.kill(index)
+    file = file_of(eight, [*survivors, 6, 7])
+    take_over = [word for index in lost for word in ("--take-over", eight.addresses[index])]
+    with ExitStack() as stack:
+        for index in survivors:
+            eight.ok(index, "ACL", "SETUSER", *APP)
+            client = stack.enter_context(
+                Redis("127.0.0.1", eight.ports[index], username="app", password="secret")
+            )
+            stack.enter_context(client.pubsub()).subscribe("orders")
+        refused = run("up", file, "--rebalance", *take_over, "-o", "json", exit=5)
+        assert refused.codes() == ["user-missing"]
+        assert eight.ok(0, "DBSIZE") == KEYS
+
+        for index in (6, 7):
+            eight.ok(index, "ACL", "SETUSER", *APP)
+        run("up", file, "--rebalance", *take_over)
+    assert len({ZONES[index] for index in primaries(eight, asked=0)}) == 3
