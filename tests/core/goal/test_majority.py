@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from clusterboot.base.slots import ALL_SLOTS, split_by_weight
 from clusterboot.core.plan.primary_spread import fewest_failovers
-from clusterboot.core.plan.steps import Failover, Replicate
+from clusterboot.core.plan.steps import Failover, Plan, Replicate
 from clusterboot.render.words import routine_summary
 from clusterboot.topology import Node
 from tests.core.goal.live_clusters import P, R, assess, file, kinds, live, owners
@@ -137,7 +137,9 @@ def test_the_warning_stays_if_only_unfit_replicas_could_end_the_risk(rebalance):
 def test_only_a_failover_that_the_file_asks_for_is_drift(keys, spreads):
     world = on_hosts(CROWDED)
     adopted, _ = assess(world, file(world, world.servers, **keys))
-    assert adopted.stages == ((Failover("f", "e", spreads=spreads),),)
+    [stage] = adopted.stages
+    assert stage == (Failover("f", "e", spreads=spreads),)
+    assert Plan(stage, groups=1).without_spreading == Plan(() if spreads else stage, groups=1)
 
 
 @pytest.mark.parametrize("named", [False, True])
