@@ -349,7 +349,11 @@ def test_a_rebalance_reaches_what_the_file_says(case: tuple[World, Topology], cu
         return
     steps = live(world, top, cut_off=cut_off)
     times = Counter(slot for step in steps if isinstance(step, MoveSlots) for slot in step.slots)
-    assert max(times.values(), default=0) <= 1
+    # Primaries are spread once the shards are final. A successor with another weight then gets another share.
+    weights = {node.name: node.weight for node in top.nodes}
+    spreading = [step for step in steps if isinstance(step, Failover) and step.spreads]
+    changes_weight = any(weights[step.node] != weights[step.peer] for step in spreading)
+    assert max(times.values(), default=0) <= (2 if changes_weight else 1)
     retired = {entry.name for entry in top.retire}
     assert not any(world[name].slots or world[name].knows for name in retired)
     assert not any(retired & server.knows for server in world.servers.values())
