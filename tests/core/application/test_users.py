@@ -134,10 +134,12 @@ async def test_a_new_primary_needs_the_user_that_its_replicas_log_in_as():
         await check_users(fleet("user other"), SIX, views, [Failover("d", "a")], list, acted=False)
 
 
-async def test_only_a_run_with_take_over_is_not_refused():
-    run = SimpleNamespace(fleet=fleet("user other", WRITING), topology=SIX, warn=list)
+async def test_a_run_with_take_over_is_refused_only_to_spread_the_primaries():
+    run = SimpleNamespace(fleet=fleet("user other", WRITING, WRITING), topology=SIX, warn=list)
     run.request, run.actor = SimpleNamespace(take_over=("c",)), SimpleNamespace(done=[])
     await check_new_owners(run, [MOVE], six())
+    with pytest.raises(Refused):
+        await check_new_owners(run, [Failover("d", "a", spreads=True)], six())
     run.request.take_over = ()
     with pytest.raises(Refused):
         await check_new_owners(run, [MOVE], six())
