@@ -11,7 +11,7 @@ from itertools import chain
 
 from clusterboot.base.command_lines import REBALANCE, UP
 from clusterboot.base.slots import Slots
-from clusterboot.base.wording import count_of, inflect, join_few
+from clusterboot.base.wording import count_of, inflect, join_few, join_words
 from clusterboot.core.goal.majority import unfit_replicas
 from clusterboot.core.goal.primaries import more_primaries_hint, primaries_value
 from clusterboot.core.goal.situation import Situation, rebalanced_target
@@ -104,10 +104,8 @@ def _majority_at_risk(situation: Situation) -> Iterator[Problem]:
         successors = _successors_ending_risk(situation, owners, domains)
         if not successors:
             successors = unfit_replicas(situation.as_written, places, situation.views, domains)
-            hint = (
-                f"to let {join_few(successors)} take over, check cluster-replica-no-failover, maxmemory and "
-            )
-            hint += f"masterauth in {inflect('its shard', successors)}. Then run '{REBALANCE}'"
+            hint = f"to let {join_words(successors)} take over, check cluster-replica-no-failover, maxmemory "
+            hint += f"and masterauth in {inflect('its shard', successors)}. Then run '{REBALANCE}'"
         if successors:
             count = sum(1 for name in owners if domains.get(name) == crowded)
             message = (
