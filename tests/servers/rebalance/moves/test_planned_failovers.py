@@ -31,7 +31,7 @@ def is_suspended(pid: int) -> bool:
 
 
 # Valkey 8 is the only server that copies slots and waits for its replicas in SETSLOT.
-@pytest.mark.parametrize("server_kind", ["redis70", "valkey81"], indirect=True)
+@pytest.mark.parametrize("server_kind", ["redis70", "valkey80"], indirect=True)
 @pytest.mark.parametrize("replaced", [SOURCE, TARGET], ids=["source", "target"])
 def test_the_run_does_not_block_the_new_primary(server_kind: str, start: Start, replaced: int) -> None:
     """The new primary has two replicas: the former primary, and the other replica of that shard."""
