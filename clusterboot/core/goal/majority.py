@@ -1,4 +1,4 @@
-"""Chooses each shard's primary for `--rebalance`, so that a majority survives any host or zone. Pure.
+"""Chooses each shard's primary for `--rebalance`, so that the cluster can lose any host or zone. Pure.
 
 A shard that fails over anyway gets the successor that spreads the primaries best. Any other shard keeps its
 primary, unless the loss of one host or zone would leave too few primaries to elect a replica.
@@ -42,7 +42,7 @@ def with_spread_primaries(
 
     failing_over = {shard: members for shard, members in candidates.items() if shard in final.successors}
     choice = spread_out(planned, failing_over)
-    # While shards are being added or dissolved, a failover could change which ones. So it waits until then.
+    # Wait until all shards are added or drained. An earlier failover could crowd a host during the moves.
     if planned.keys() == set(serving):
         choice = _keeping_majority(as_written, choice, candidates)
 

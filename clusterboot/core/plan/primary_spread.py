@@ -115,7 +115,7 @@ def _routes_from(
 
 
 def crowded_domain(primaries: Collection[str], domains: Domains) -> str | None:
-    """Return a domain with so many of the `primaries` that the others are no majority, if there is one."""
+    """Return a domain that has at least half of the `primaries`, or None."""
     counts = Counter(domains[name] for name in primaries if name in domains)
     return next((domain for domain, count in counts.items() if not may_fail(count, len(primaries))), None)
 

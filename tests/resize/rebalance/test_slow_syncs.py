@@ -24,7 +24,7 @@ SLOW_SECONDS = 130  # longer than every fixed limit
 OFFSET = 10**9
 IN_SYNC = f"master_link_status:up\nslave_repl_offset:{OFFSET}"
 DOWN = "master_link_status:down\nmaster_sync_in_progress:1"
-# What a replica reports after so many seconds.
+# What a replica reports after a given number of seconds.
 STATES: dict[str, Callable[[int], str]] = {
     "receives": lambda seconds: f"{DOWN}\nmaster_sync_read_bytes:{seconds}",
     "loads": lambda seconds: f"{DOWN}\nloading_loaded_bytes:{seconds}",
