@@ -179,7 +179,7 @@ def mapped_port_problem(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -
 
 def real_bus_addresses(bus: BusView) -> Iterator[Endpoint]:
     """Yield the real bus address of each unreachable node that announces a different bus port."""
-    for name in peers_of(bus.gaps.values()):
+    for name in (*peers_of(bus.gaps.values()), *bus.unreached_nodes()):
         if address := _real_bus_address(bus, name):
             yield address
 
@@ -234,9 +234,21 @@ def wrong_bus_port_problem(bus: BusView, gaps: Sequence[Gap], evidence: Evidence
     if other_peers:
         message += f" {with_verb(other_peers, 'announces')} a wrong bus port too."
     suspects = {name, *other_peers, *bus.unreached_nodes()}
-    names = [other for other in bus.names if other in suspects and _real_bus_address(bus, other)]
+    names = [
+        other for other in bus.names if other in suspects and _may_listen_elsewhere(bus, other, evidence)
+    ]
     remedy = _real_bus_port_remedy(bus, names, evidence)
     return bus_problem("announced-bus-port", message, name, **remedy, lasting=Lasting.UNTIL_FIXED)
+
+
+def _may_listen_elsewhere(bus: BusView, name: str, evidence: Evidence) -> bool:
+    """Whether a node's settings give it a bus port other than the announced one, and no probe refutes that.
+
+    If tls-cluster was changed without a restart, the settings mislead: the node still listens on its old
+    port, and is right to announce it (`bus_tls`).
+    """
+    real = _real_bus_address(bus, name)
+    return real is not None and evidence.ports.get(real) != "refused"
 
 
 def _real_bus_port_remedy(bus: BusView, names: Sequence[str], evidence: Evidence) -> Remedy:

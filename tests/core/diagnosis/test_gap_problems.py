@@ -137,15 +137,25 @@ def test_an_announced_address_that_works_is_not_corrected() -> None:
     )
 
 
-def test_the_command_that_corrects_announced_bus_ports_includes_the_hub() -> None:
+@pytest.mark.parametrize(
+    ("hub_probe", "corrected"),
+    [
+        pytest.param({A: "open"}, "--node a --node b --node c", id="the hub listens elsewhere too"),
+        pytest.param({}, "--node a --node b --node c", id="the hub is not probed"),
+        pytest.param({A: "refused"}, "--node b --node c", id="the hub does not listen there"),
+    ],
+)
+def test_the_command_that_corrects_announced_bus_ports_covers_the_hub(
+    hub_probe: dict[Endpoint, ProbeResult], corrected: str
+) -> None:
     nodes = relisted(with_config(lonely_hub(3)), lambda _: True, bus_port=29999)
     for name, view in nodes.items():
         config = {**view.config, "cluster-announce-bus-port": "29999"}
         nodes[name] = replace(view, config=config, info={**view.info, "redis_version": "7.0.15"})
-    [problem] = problems_of(nodes, Evidence(ports={B: "open", C: "open"}))
+    [problem] = problems_of(nodes, Evidence(ports={B: "open", C: "open", **hub_probe}))
     assert problem.message.endswith("Its real bus port is 16379. c announces a wrong bus port too.")
     assert problem.commands == (
-        "clusterboot call TOPOLOGY --node a --node b --node c -- CONFIG SET cluster-announce-bus-port 0",
+        f"clusterboot call TOPOLOGY {corrected} -- CONFIG SET cluster-announce-bus-port 0",
     )
 
 

@@ -114,6 +114,26 @@ def test_an_old_bus_port_in_the_configuration_is_named_after_a_restart(start: St
 
 
 @pytest.mark.parametrize("kind", TLS_KINDS)
+def test_a_node_that_has_not_restarted_keeps_announcing_its_old_bus_port(start: Start, kind: str) -> None:
+    """Neither node sees the other, and both announce an old port. But the first still listens there."""
+    cluster = Cluster(start, kind, 2)
+    nodes = cluster.nodes
+    old_ports = [port + 10000 for port in nodes.ports]
+    # Gossip leaves this state only by chance: each node has saved the port where the other does not listen.
+    nodes.servers.kill(1)
+    nodes.ok(0, "CONFIG", "SET", "cluster-announce-bus-port", old_ports[0])
+    nodes.ok(0, "CONFIG", "SET", "tls-replication", "yes", "tls-cluster", "yes")
+    new_port = int(nodes.settings(0)["tls-port"]) + 10000
+    file = nodes.servers.home(1) / "nodes.conf"
+    file.write_text(file.read_text().replace(f"@{old_ports[0]}", f"@{new_port}"))
+    cluster.options[1] += [*TLS, "--cluster-announce-bus-port", str(old_ports[1])]
+    nodes.servers.restart(1)
+    obey(cluster.reason("announced-bus-port"))
+    assert nodes.settings(0)["cluster-announce-bus-port"] == str(old_ports[0])
+    cluster.assert_ready()
+
+
+@pytest.mark.parametrize("kind", TLS_KINDS)
 def test_tls_by_rolling_restart_names_the_order_that_works(start: Start, kind: str) -> None:
     cluster = Cluster(start, kind, 2)
     cluster.restart(1, *TLS)
