@@ -5,7 +5,7 @@
 3. Replicas change primaries.
 4. On Valkey, dead primaries are forgotten.
 5. Slots move.
-6. Drained primaries and their replicas become replicas of other primaries.
+6. Drained primaries and their replicas join other shards. Only then do replicas leave those shards.
 7. Retiring members are removed.
 
 Once all nodes agree on the result of a stage, the next stage is planned from a new look. So no state has to
@@ -377,15 +377,15 @@ def plan_stages(
     to_detach = [*slotless_successors, *final.promoted]
     detaches = [detach_step(name, current[name].primary or "", views) for name in to_detach]
     stages.append(detaches)
-    before_moves, after_moves = _replicate_steps(current, final)
+    owned, wanted = slots_owned_and_wanted(topology, current, final)  # empty if the owners cannot be known
+    demotions = _demotions(current, final) if owned else []
+    before_moves, after_moves = _split_at_moves(_replicate_steps(current, final), demotions, current, final)
     stages.append(before_moves)
-    owned, wanted = slots_owned_and_wanted(topology, current, final)
     if contents is None and balances_by_contents(topology, views):
         return _without_empty(stages)
     moves: tuple[MoveSlots, ...] = ()
-    if owned:  # empty if the owners cannot be known
+    if owned:
         moves = _move_steps(owned, wanted, contents)
-        after_moves += _demotions(current, final)
     dead: list[Leaver] = []
     if moves:
         dead = [leaver for leaver in leavers if _must_go_before_moves(leaver, views)]
@@ -442,37 +442,47 @@ def _demotions(current: Places, final: FinalTarget) -> list[Replicate]:
     return [Replicate(name, primary) for name, primary in primary_of.items() if name in not_failing_over]
 
 
-def _replicate_steps(current: Places, final: FinalTarget) -> tuple[list[Replicate], list[Replicate]]:
-    """Return the steps for replicas that change primary, as two lists: before and after slots move.
+def _replicate_steps(current: Places, final: FinalTarget) -> list[Replicate]:
+    """Return the steps for replicas that change primary.
 
-    A replica is in the second list if its current primary is being drained.
-
-    In the first list, replicas from the shard with the most replicas go first, so that no shard lacks a
-    replica for longer than necessary. On a tie, the replica that joins the smallest shard goes first, so that
-    even an interrupted run makes progress.
+    Replicas from shards without slots go first, and then those from the shard with the most replicas, so that
+    no shard lacks a replica for longer than necessary. On a tie, the replica that joins the smallest shard
+    goes first, so that even an interrupted run makes progress.
     """
     counts = Counter(place.primary for place in current.values())
-    before_moves: list[Replicate] = []
-    after_moves: list[Replicate] = []
+    ranks: dict[Replicate, tuple[bool, int, int]] = {}
     for name, primary in final.placement.primary_of.items():
         current_primary = _primary_of(name, current)
         if current_primary is None:
             continue
         if primary == final.successors.get(current_primary, current_primary):
             continue  # it stays in its shard
-        if current_primary in final.drained:
-            after_moves.append(Replicate(name, primary))
-        else:
-            before_moves.append(Replicate(name, primary))
+        is_needed = bool(current[current_primary].slots)
+        ranks[Replicate(name, primary)] = is_needed, -counts[current_primary], counts[primary]
+    return sorted(ranks, key=lambda step: ranks[step])
 
-    def rank(step: Replicate) -> tuple[int, int]:
-        old_primary = current[step.node].primary
-        replicas_in_old_shard = counts[old_primary]
-        replicas_in_new_shard = counts[step.primary]
-        return -replicas_in_old_shard, replicas_in_new_shard
 
-    before_moves.sort(key=rank)
-    return before_moves, after_moves
+def _split_at_moves(
+    steps: Sequence[Replicate], demotions: Sequence[Replicate], current: Places, final: FinalTarget
+) -> tuple[list[Replicate], list[Replicate]]:
+    """Return the steps that run before slots move, and those that run afterward.
+
+    The nodes of a drained shard are free only afterward. A shard that gets one of them keeps its own replicas
+    until then. Otherwise, it could be without a replica during all the moves.
+    """
+    shard_of = {}  # by step, the final primary of the shard that the replica leaves
+    for step in steps:
+        current_primary = current[step.node].primary or ""
+        shard_of[step] = final.successors.get(current_primary, current_primary)
+    after_moves = [step for step in steps if shard_of[step] in final.drained]
+    after_moves += demotions
+    while True:
+        before_moves = [step for step in steps if step not in after_moves]
+        waiting_shards = {step.primary for step in after_moves}
+        postponed = [step for step in before_moves if shard_of[step] in waiting_shards]
+        if not postponed:
+            return before_moves, after_moves
+        after_moves += postponed  # now their new shards have to wait too
 
 
 def slots_owned_and_wanted(

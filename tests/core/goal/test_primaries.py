@@ -289,3 +289,21 @@ def test_a_rebalance_reaches_the_number_however_often_it_is_interrupted(case, cu
         assert sum(isinstance(step, Detach) for step in steps) <= max(0, top.primaries - before)
         assert all(step.spreads for step in steps if isinstance(step, Failover))
     assert live(world, top) == []
+
+
+@examples(200)
+@given(resizes())
+@pytest.mark.slow
+def test_while_slots_move_a_shard_has_as_many_replicas_as_before_or_as_afterward(case):
+    world, top = case
+    while True:  # until the shards have their final primaries
+        adopted, steps = assess(world, top)
+        if not steps and not any(isinstance(stage[0], Failover | Detach) for stage in adopted.stages):
+            break
+        world.do(*(steps or adopted.stages[0]))
+    counts = [Counter(server.primary for server in world.servers.values())]
+    for stage in adopted.stages:
+        world.do(*stage)
+        counts.append(Counter(server.primary for server in world.servers.values()))
+    for name in owners(world):
+        assert min(count[name] for count in counts) == min(counts[0][name], counts[-1][name])

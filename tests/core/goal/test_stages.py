@@ -112,6 +112,21 @@ def test_a_replica_leaves_only_after_a_drained_primary_has_taken_its_place() -> 
     assert kinds(live(world, top)) == ["forget", "reset"]
 
 
+@pytest.mark.parametrize("zones", ["abbacddc", "abbacdeffedc"])
+def test_a_replica_stays_in_its_shard_until_its_replacement_has_joined(zones: str) -> None:
+    """Zone d retires. The replica that this frees is in the same zone as the primary that needs one."""
+    world = running(len(zones) // 2, 1)
+    zone_of = dict(zip(world.servers, zones, strict=True))
+    nodes = [listed(world, name, zone=zone) for name, zone in zone_of.items() if zone != "d"]
+    retire = tuple(retire_entry(world, name) for name, zone in zone_of.items() if zone == "d")
+    top = topology(*nodes, replicas=1, retire=retire)
+    drain, (replacement, replaced), _ = assess(world, top)[0].stages
+    assert kinds([*drain]) == ["slots-move"]
+    assert replacement.primary == world[replaced.node].primary
+    world.do(*drain)
+    assert assess(world, top)[0].stages[0] == (replacement, replaced)
+
+
 def test_the_replica_of_a_leaving_primary_takes_over_if_a_primary_would_be_missing() -> None:
     world = running(3, 1)
     add(world, "n1")

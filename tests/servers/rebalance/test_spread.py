@@ -80,6 +80,25 @@ def test_a_new_zone_gets_the_primary_of_the_zone_that_it_replaces(start):
     assert (ZONES[successor], others, eight.ok(successor, "DBSIZE")) == ("w", [2, 4], KEYS)
 
 
+def test_no_shard_is_without_a_replica_while_a_zone_is_removed(start):
+    """Zones z and w replicate each other. So without w, the freed replica must trade places with another."""
+    eight = start(8, extra=QUICK)
+    run("up", file_of(eight, range(8)))
+    zones_of_shards = [
+        sorted(ZONES[eight.addresses.index(address)] for address in (shard.address, *shard.replicas))
+        for shard in shards(eight.addresses[0])
+    ]
+    assert zones_of_shards.count(["w", "z"]) == 2
+    fill(eight, 0, range(10), KEYS)
+    # With this setting, a primary without a replica would reject the keys that move to it.
+    for index in primaries(eight):
+        eight.wait_replicated(index)
+    eight.configure({"min-replicas-to-write": "1"})
+    run("up", file_of(eight, range(6), retire=(6, 7)), "--rebalance")
+    wait_ready(eight.addresses[:6])
+    assert eight.ok(0, "DBSIZE") == KEYS
+
+
 def test_a_takeover_gives_no_shard_to_a_new_zone_that_would_reject_the_application(start):
     eight = formed(start, 8, node_timeout=3000)
     zone = ZONES[fail_over_first_shard(eight)]
