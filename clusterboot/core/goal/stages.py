@@ -111,7 +111,8 @@ def final_target(topology: Topology, current: Places, formats: RdbFormats, *, re
     drained_slots = union(current[name].slots for name in drained)
     placement = place_nodes(staying, places, formats, elsewhere=drained_slots)
     if rebalance:
-        placement = spread_replicas(staying, placement, formats)
+        unsynced = placement.places.keys() - places.keys()  # new nodes, and those of dissolved shards
+        placement = spread_replicas(staying, placement, formats, unsynced)
 
     # The replicas of a dissolved shard had no fixed place, so `place_nodes` may have made some of them
     # primaries. Those replicas have to be promoted too.
@@ -284,18 +285,20 @@ def _reassigned_replicas(topology: Topology, places: Places) -> dict[str, Place]
     return replicas
 
 
-def spread_replicas(topology: Topology, placed: Placement, formats: RdbFormats) -> Placement:
+def spread_replicas(
+    topology: Topology, placed: Placement, formats: RdbFormats, unsynced: Collection[str] = ()
+) -> Placement:
     """Return the placement with replicas spread evenly, away from their primary's zone and host.
 
     A replica moves only if the topology names neither its primary nor its shard, and only if that improves
-    the placement.
+    the placement. The `unsynced` replicas are tried first, because moving them costs no extra sync.
     """
     nodes = {node.name: node for node in topology.nodes}
     primaries = [nodes[name] for name, place in placed.places.items() if place.role == "primary"]
     movable = {name: primary for name, primary in placed.primary_of.items() if is_movable(nodes[name])}
     fixed_counts = Counter(primary for name, primary in placed.primary_of.items() if name not in movable)
     pairs = [(nodes[name], nodes[primary]) for name, primary in movable.items()]
-    best = improved_pairs(pairs, primaries, fixed_counts, formats)
+    best = improved_pairs(pairs, primaries, fixed_counts, formats, unsynced)
     moved = {name: Place("replica", primary) for name, primary in best.items() if primary != movable[name]}
     if not moved:
         return placed

@@ -10,7 +10,7 @@ opposite of `closeness`: two nodes are most distant if they share neither a zone
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from heapq import heapify, heappop, heappush
 from itertools import chain, combinations
 
@@ -118,12 +118,16 @@ def assign_replicas(
 
 
 def improved_pairs(
-    pairs: Sequence[tuple[Node, Node]], primaries: Sequence[Node], fixed: Counter[str], formats: RdbFormats
+    pairs: Sequence[tuple[Node, Node]],
+    primaries: Sequence[Node],
+    fixed: Counter[str],
+    formats: RdbFormats,
+    unsynced: Collection[str] = (),
 ) -> dict[str, str]:
     """Return the best primary for each replica in `pairs`. Even counts matter most, and distance is second.
 
     Replicas stay where they are unless a move helps. `fixed` has, for each primary, the number of its
-    replicas that are not in `pairs`.
+    replicas that are not in `pairs`. The `unsynced` replicas need a full sync with any primary.
     """
     counts = Counter({node.name: fixed.get(node.name, 0) for node in primaries})
     counts.update(primary.name for _, primary in pairs)
@@ -131,11 +135,11 @@ def improved_pairs(
     improved = _even_out(pairs, primaries, counts, fit)
     # Try swaps first among the replicas that must move anyway. Otherwise, after an interrupted run, the next
     # plan could undo that run's changes.
-    before = {replica.name: primary.name for replica, primary in pairs}
+    before = {replica.name: primary.name for replica, primary in pairs if replica.name not in unsynced}
 
     def is_unchanged(pair: _Pair) -> bool:
         replica, primary = pair
-        return replica is not None and before[replica.name] == primary.name
+        return replica is not None and before.get(replica.name) == primary.name
 
     improved.sort(key=is_unchanged)  # the changed pairs come first
     return _swap_for_distance(improved, primaries, counts, fit)

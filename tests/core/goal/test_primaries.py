@@ -106,6 +106,14 @@ def test_a_primary_that_is_half_drained_already_is_the_one_to_go():
     assert [*owners(world)] == ["p2", "p3", "p4"]
 
 
+def test_the_nodes_of_a_dissolved_shard_trade_places_before_other_replicas_do():
+    """Only p2-1 shares a zone with its primary. Any other replica that moved would sync for nothing."""
+    world = running(4, 1)
+    nodes = [listed(world, name, zone=zone) for name, zone in zip(world.servers, "zyxxyxyy", strict=True)]
+    _drain, replicates = assess(world, topology(*nodes, primaries=3))[0].stages
+    assert [step.node for step in replicates] == ["p4-1", "p4", "p2-1"]
+
+
 def test_a_primary_that_is_to_be_a_replica_is_drained_and_not_replaced_by_its_replica():
     world = running(4, 1)
     steps = live(world, resized(world, 3, p2=R))
