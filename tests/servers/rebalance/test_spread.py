@@ -90,9 +90,9 @@ def test_no_shard_is_without_a_replica_while_a_zone_is_removed(start):
     ]
     assert zones_of_shards.count(["w", "z"]) == 2
     fill(eight, 0, range(10), KEYS)
-    # With this setting, a primary without a replica would reject the keys that move to it.
     for index in primaries(eight):
         eight.wait_replicated(index)
+    # With this setting, a primary without a replica would reject the keys that move to it.
     eight.configure({"min-replicas-to-write": "1"})
     run("up", file_of(eight, range(6), retire=(6, 7)), "--rebalance")
     wait_ready(eight.addresses[:6])
