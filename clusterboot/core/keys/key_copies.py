@@ -10,12 +10,14 @@ from dataclasses import replace
 from clusterboot.base.slots import Slots
 from clusterboot.core.keys.node_keys import count_commands, getkeys_commands, visible_counts
 from clusterboot.core.nodes.failovers import took_over_with_data, was_elected
+from clusterboot.core.nodes.parsing import parse_fields
 from clusterboot.core.nodes.ports import is_dialing
+from clusterboot.core.nodes.removed_keys import were_removed
 from clusterboot.core.nodes.replication_history import shares_history
 from clusterboot.core.nodes.views import Peer, View, Views, to_int
 from clusterboot.core.nodes.waiting_replicas import is_superseded, kept_running
 from clusterboot.errors import NodeFailed
-from clusterboot.wire.ask import Asker, ask_or_raise
+from clusterboot.wire.ask import COMMAND_STATS, Asker, ask_or_raise
 from clusterboot.wire.replies import as_strings
 
 # Max replicas compared concurrently. After a large cluster restarts, many are out of sync.
@@ -50,8 +52,7 @@ async def with_shard_keys(fleet: Asker, views: Views) -> Views:
                 except NodeFailed:
                     return replace(view, shard_keys=view.key_count)  # to be safe, count all keys as at risk
             try:
-                took_over = took_over_with_data(source, views)
-                return await _with_lost_keys(fleet, view, source, slots, took_over)
+                return await _with_lost_keys(fleet, view, source, slots, views)
             except NodeFailed as failed:
                 return replace(view, compare_error=failed.problems[0].message)
 
@@ -81,11 +82,10 @@ def _sync_source(replica: View, primary: Peer, views: Views) -> View | None:
     return next((other for other in views.values() if is_dialing(replica, other)), None)
 
 
-async def _with_lost_keys(fleet: Asker, view: View, source: View, slots: list[int], took_over: bool) -> View:
+async def _with_lost_keys(fleet: Asker, view: View, source: View, slots: list[int], views: Views) -> View:
     """Return a replica's view with the number of its keys that are missing on `source`, its sync source.
 
-    `took_over` means that `source` was promoted with its shard's data. Raises NodeFailed if either node does
-    not answer or rejects a command.
+    Raises NodeFailed if either node does not answer or rejects a command.
     """
     counts = await visible_counts(fleet, view, slots)
     if not any(counts):
@@ -93,14 +93,17 @@ async def _with_lost_keys(fleet: Asker, view: View, source: View, slots: list[in
     source_counts = await visible_counts(fleet, source, slots)
     # An empty source has the shard's data only if it won an election. In that case, it may be empty because
     # clients have deleted every key since the election.
-    has_shard_data = took_over and (any(source_counts) or was_elected(source))
+    has_shard_data = took_over_with_data(source, views) and (any(source_counts) or was_elected(source))
     if has_shard_data and is_superseded(view, source):
         return view
     pairs = list(zip(counts, source_counts, strict=True))
     missing = sum(max(0, count - source_count) for count, source_count in pairs)
     extra = sum(max(0, source_count - count) for count, source_count in pairs)
-    # Differences can be harmless, because clients keep deleting and adding keys while a replica is away.
-    # `harmless` is only a first guess, which a sample of the keys has to confirm.
+    stats = parse_fields(*await fleet.ask(source.name, ("INFO",), COMMAND_STATS))
+    if were_removed(missing, view, source, stats, views):
+        return view
+    # Clients may still be the cause. `harmless` is only a first guess, which a sample of the keys has to
+    # confirm.
     harmless = extra >= missing or kept_running(source, view)
     if harmless:
         overlap = await _key_overlap(fleet, view, source, slots)

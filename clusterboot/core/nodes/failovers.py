@@ -76,7 +76,7 @@ def took_over_with_data(primary: View, views: Views) -> bool:
     histories = {view.info.get("master_replid") for view in views.primaries}
     # If its previous replication ID is another primary's current ID, it was a replica in that other shard.
     own_shard = primary.info.get("master_replid2") not in histories
-    return took_over(primary) and own_shard and not _has_empty_slots(primary, views)
+    return took_over(primary) and own_shard and not has_empty_slots(primary, views)
 
 
 def was_elected(primary: View) -> bool:
@@ -94,7 +94,7 @@ def was_elected(primary: View) -> bool:
     return voted and automatic and checked and synced
 
 
-def _has_empty_slots(primary: View, views: Views) -> bool:
+def has_empty_slots(primary: View, views: Views) -> bool:
     """Whether a primary has clearly more slots than all others, and clearly fewer keys per slot.
 
     This reveals slots that the primary got without their keys. It is the only trace of such slots if they

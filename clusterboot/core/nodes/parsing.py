@@ -83,6 +83,7 @@ _INFO_FIELDS = {
     "rdb_bgsave_in_progress",
     "rdb_changes_since_last_save",
     "rdb_last_bgsave_status",
+    "rdb_last_load_keys_expired",
     "rdb_last_load_keys_loaded",
     "rdb_last_save_time",
     "current_save_keys_total",
@@ -91,12 +92,14 @@ _INFO_FIELDS = {
     "aof_current_size",
     "aof_last_write_status",
     "aof_rewrite_in_progress",
+    "aof_rewrites",
     # Statistics
     "blessed_keys",
     "blocked_clients",
     "instantaneous_ops_per_sec",
     "total_net_repl_input_bytes",
     "sync_full",
+    "sync_partial_ok",
     "evicted_keys",
     "expired_keys",
     "expired_subkeys",
@@ -306,11 +309,16 @@ def parse_fields(*replies: object) -> dict[str, str]:
     return {name: value for name, colon, value in split_lines if colon}
 
 
-def has_succeeded(stats: Mapping[str, str], command: str) -> bool:
-    """Return whether the fields of INFO commandstats show a call of `command` that did not fail."""
+def successful_calls(stats: Mapping[str, str], command: str) -> int:
+    """Return how many calls of `command` did not fail, according to the fields of INFO commandstats."""
     line = stats.get(f"cmdstat_{command}", "")
     counts = parse_assignments(line.split(","))
-    return to_int(counts.get("calls", "")) > to_int(counts.get("failed_calls", ""))
+    return max(0, to_int(counts.get("calls", "")) - to_int(counts.get("failed_calls", "")))
+
+
+def has_succeeded(stats: Mapping[str, str], command: str) -> bool:
+    """Return whether the fields of INFO commandstats show a call of `command` that did not fail."""
+    return successful_calls(stats, command) > 0
 
 
 def parse_client(line: str) -> dict[str, str]:

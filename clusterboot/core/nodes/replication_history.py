@@ -11,8 +11,8 @@ AOF_PREAMBLE = "aof-use-rdb-preamble"
 # The field of CLUSTER INFO that counts the votes a node has received in elections.
 VOTES = "cluster_stats_messages_auth-ack_received"
 
-# An empty restart is reported for this long, so that a monitor sees it, and so that the alarm ends.
-EMPTY_RESTART_SECONDS = 3600
+# A restart is suspected of having lost keys for this long, so that a monitor sees it, and the alarm ends.
+_RECENT_RESTART_SECONDS = 3600
 
 
 def has_replicated(view: View) -> bool:
@@ -65,6 +65,28 @@ def has_exchanged_meet(view: View) -> bool:
     return any(f"cluster_stats_messages_meet_{way}" in view.cluster for way in ("sent", "received"))
 
 
+def restarted_recently(view: View) -> bool:
+    """Whether a member seems to have restarted within the last hour.
+
+    A member that has neither sent nor received a MEET knows its peers from nodes.conf. CONFIG RESETSTAT
+    leaves the same trace.
+    """
+    is_recent = 0 <= view.uptime < _RECENT_RESTART_SECONDS
+    return is_recent and len(view.peers) > 1 and not has_exchanged_meet(view)
+
+
+def has_aof_with_data(primary: View) -> bool:
+    """Whether a primary has its data from its own AOF: it has loaded one at its start, or rewritten it."""
+    has_aof = primary.info.get("aof_enabled") == "1" and to_int(primary.info.get("aof_base_size", "")) > 0
+    return has_aof and not was_promoted(primary)
+
+
+def keys_in_loaded_file(view: View) -> int:
+    """Return the number of keys in the RDB file that a server has loaded, including expired ones."""
+    fields = ("rdb_last_load_keys_loaded", "rdb_last_load_keys_expired")
+    return sum(to_int(view.info.get(field, "")) for field in fields)
+
+
 def started_without_aof(view: View) -> bool:
     """Whether a member restarted with `appendonly yes` and found no AOF to load.
 
@@ -95,20 +117,17 @@ def restarted_empty(view: View) -> bool:
     "imported_keys". That is also how `roll` refills a primary that has no replica. Since Redis 7.0,
     `started_without_aof` detects a missing AOF.
     """
-    is_recent = 0 <= view.uptime < EMPTY_RESTART_SECONDS
-    if not view.me.slots or not is_recent or "imported_keys" in view.info:
+    if not view.me.slots or not restarted_recently(view):
         return False
-    # A member that has neither sent nor received a MEET knows its peers from nodes.conf.
-    if len(view.peers) == 1 or has_exchanged_meet(view) or "stats_reset" in view.info:
+    if "imported_keys" in view.info or "stats_reset" in view.info:
         return False
     if to_int(view.info.get("second_repl_offset", "")) > 0:
         return False  # a second replication ID comes from a promotion or from an RDB file
     if view.info.get("aof_enabled") == "1":
         return view.version.major < 7 and view.info.get("aof_base_size") == "0"
-    loaded = view.info.get("rdb_last_load_keys_loaded")
-    if loaded is None:  # Redis 6.2
+    if "rdb_last_load_keys_loaded" not in view.info:  # Redis 6.2
         return not view.key_count
-    return loaded == "0"
+    return not keys_in_loaded_file(view)
 
 
 def is_in_sync_with(replica: Mapping[str, str], primary: Mapping[str, str]) -> bool:

@@ -63,10 +63,33 @@ def _sync_source_name(replica: View, views: Views) -> str | None:
 def kept_running(primary: View, replica: View) -> bool:
     """Return whether a primary has kept its data since its replica lost contact with it."""
     link_down = link_down_seconds(replica)
-    # Both comparisons require a lead of more than one second, because the times are whole seconds.
     if link_down is None:  # the replica has restarted, so its replication ID may be new
-        return primary.uptime > replica.uptime + 1
-    return history.shares_history(replica, primary) and primary.uptime > link_down + 1
+        return primary.uptime > replica.uptime + 1  # allow one second, because the times are whole seconds
+    is_same_primary = history.shares_history(replica, primary) or link_down >= _history_seconds(primary)
+    return is_same_primary and was_linked_after_start(replica, primary)
+
+
+def was_linked_after_start(replica: View, primary: View) -> bool:
+    """Whether a replica's link was still up, to any primary, after `primary` had started."""
+    link_down = link_down_seconds(replica)
+    return link_down is not None and primary.uptime > link_down + 1  # allow one second for rounding
+
+
+def _history_seconds(primary: View) -> float:
+    """Return how long a primary without replicas keeps its replication ID (repl-backlog-ttl)."""
+    seconds = to_int(primary.config.get("repl-backlog-ttl", "3600"))
+    return seconds or inf  # 0 means forever
+
+
+def may_be_outdated(replica: View, primary: View) -> bool:
+    """Whether a replica lost its link so long before its primary restarted that their history has expired.
+
+    Either the primary has taken writes for all that time, or it was down. No node knows which.
+    """
+    link_down = link_down_seconds(replica)
+    if link_down is None or history.shares_history(replica, primary):
+        return False
+    return link_down - primary.uptime >= _history_seconds(primary)
 
 
 def is_superseded(replica: View, primary: View) -> bool:
@@ -153,12 +176,25 @@ def is_newer_than(replica: View, primary: View) -> bool:
     if common_history:
         is_newer = ahead > 0
     else:
-        # Without a common history, the replica counts as newer if it has kept running, and its link was last
-        # up before the primary restarted. Allow one second for rounding.
-        link_down = link_down_seconds(replica)
-        was_linked_before_restart = link_down is not None and link_down >= primary.uptime - 1
-        is_newer = was_linked_before_restart and primary.info.get("aof_enabled") == "0"
+        is_newer = _has_outlived(replica, primary)
     return is_newer and is_unchanged_since_load(primary)
+
+
+def _has_outlived(replica: View, primary: View) -> bool:
+    """Whether a replica without a shared history was most likely in sync until its primary restarted.
+
+    The primary's RDB file is then from before their first sync. Redis 6.2 cannot prove that, because it loses
+    its history in every restart.
+    """
+    has_restarted = link_down_seconds(replica) is None
+    if has_restarted or primary.info.get("aof_enabled") != "0":
+        return False
+    if was_linked_after_start(replica, primary) or may_be_outdated(replica, primary):
+        return False
+    # Offsets carry on from one history to the next. So a file with a higher offset is newer, and the primary
+    # has restarted more than once since the link went down.
+    file_offset = to_int(primary.info.get("second_repl_offset", "")) - 1
+    return file_offset <= replica.repl_offset
 
 
 def is_sync_lossless(replica: View, source: View) -> bool:

@@ -33,10 +33,10 @@ from clusterboot.wire.replies import ENABLE_CLUSTER, Command, Rejected, Reply, e
 SMALL_CLUSTER = 64
 # Every look sends each node one CONFIG GET per pattern, because only Redis 7.0 and later accept several
 # patterns in one command.
-# The second pattern matches repl-diskless-* and replica-serve-stale-data.
+# The second pattern matches repl-backlog-*, repl-diskless-* and replica-serve-stale-data.
 # The last pattern matches tls-port, tls-cluster and tls-replication. A plain tls-* would also return the
 # passwords of key files.
-_CONFIG_PATTERNS = ("cluster-*", "repl*-d[ia][st]*", "master*", "requirepass", "tls-[cpr][leo][upr]*")
+_CONFIG_PATTERNS = ("cluster-*", "repl*-[bd][ai][cst]*", "master*", "requirepass", "tls-[cpr][leo][upr]*")
 # The settings that a view keeps from the replies. Either clusterboot's checks read them, or a run changes
 # them temporarily.
 _KEPT_SETTINGS = {
@@ -57,6 +57,7 @@ _KEPT_SETTINGS = {
     "cluster-replica-validity-factor",
     "masteruser",
     "min-replicas-to-write",
+    "repl-backlog-ttl",
     "repl-diskless-sync",
     "repl-diskless-sync-max-replicas",
     "tls-cluster",
@@ -133,7 +134,7 @@ def _needs_history(view: View) -> bool:
 async def _with_history(fleet: Asker, view: View) -> View:
     """Return the view with the facts from INFO commandstats that `nodes/replication_history` needs."""
     config_queries: list[Command] = []
-    if started_without_aof(view):
+    if started_without_aof(view) or restarted_empty(view):
         config_queries = [("CONFIG", "GET", AOF_PREAMBLE), ("CONFIG", "GET", "save")]
     stats, *config_replies = await fleet.ask(view.name, ask.COMMAND_STATS, *config_queries)
     facts = {fact: "1" for fact, command in _HISTORY_COMMANDS.items() if command in as_text(stats)}

@@ -26,6 +26,7 @@ from clusterboot.core.nodes.waiting_replicas import (
     is_sync_lossless,
     is_unchanged_since_load,
     kept_running,
+    may_be_outdated,
     newest_replica,
     rejects_reads,
     waiting_replicas,
@@ -63,10 +64,19 @@ class _Shard(NamedTuple):
         # The best replica must have the data of all other replicas at risk, as far as they were compared.
         if not all(view.difference is None or view.difference.covered_by_newest for view in self.at_risk):
             return False
-        difference = best.difference or KeyDifference()
-        # Whether the best replica has all of the source's keys, with the same values.
+        return self.best_has_all_keys or is_newer_than(best, source)
+
+    @property
+    def best_has_all_keys(self) -> bool:
+        """Whether the best replica has all of the source's keys, with the same values."""
+        difference = self.best.difference or KeyDifference()
         superset = difference.complete and not (difference.changed or difference.source_only)
-        return not source.key_count or superset or is_newer_than(best, source)
+        return not self.source.key_count or superset
+
+    @property
+    def is_unproven(self) -> bool:
+        """Whether the best replica is only presumed to be newer, as after any restart of Redis 6.2."""
+        return self.source.version.major < 7 and not self.best_has_all_keys
 
     @property
     def source_is_ahead(self) -> bool:
@@ -200,7 +210,12 @@ def promote_remedy(names: Sequence[str], unheld: list[View], advice: str, *, old
 def _promote_best_remedy(shards: Sequence[_Shard]) -> Remedy:
     names = [shard.best.name for shard in shards]
     may_undo_deletions = any(shard.may_undo_deletions for shard in shards)
-    if may_undo_deletions:
+    if any(shard.is_unproven for shard in shards):
+        reason = (
+            f"{inflect('it is', names)} most likely newer. On Redis 6.2, this is not proven: if replication "
+            "was broken before the restart, read 'clusterboot explain replica-newer' first"
+        )
+    elif may_undo_deletions:
         reason = f"no other node has a key or value that {inflect('it lacks', names)}"
     else:
         reason = f"no other node has a write that {inflect('it lacks', names)}"
@@ -298,7 +313,14 @@ def _describe_difference(replica: View, source: View) -> str:
     if difference.harmless:  # the only remaining difference is the keys that the source alone has
         facts.append(f"deleted {count_of(difference.source_only, 'key')} that {source.name} still has")
     if facts:
-        return f"{replica.name} has {' and '.join(facts)}"
+        return f"{replica.name} has {' and '.join(facts)}{_outdated_remark(replica, source)}"
     compared = count_of(difference.compared, "key")
     reason = difference.error.removesuffix(".") or f"only {compared} compared in time"
     return f"{replica.name} may have newer data than {source.name} ({reason})"
+
+
+def _outdated_remark(replica: View, source: View) -> str:
+    if not may_be_outdated(replica, source):
+        return ""
+    link_down = duration(link_down_seconds(replica) or 0)
+    return f", but may just be outdated, because its link has been down for {link_down}"

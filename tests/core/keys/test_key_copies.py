@@ -19,13 +19,15 @@ SLOTS = slots("0-9")
 
 
 class Keys:
-    """Answers with the names of keys, by node and slot."""
+    """Answers with the names of keys, by node and slot, and with `stats` to INFO."""
 
-    def __init__(self, keys: Mapping[str, Mapping[int, Sequence[str]]], *, refuses: str = "") -> None:
-        self.keys, self.refuses = keys, refuses
+    def __init__(
+        self, keys: Mapping[str, Mapping[int, Sequence[str]]], *, refuses: str = "", stats: str = ""
+    ) -> None:
+        self.keys, self.refuses, self.stats = keys, refuses, stats
 
     async def ask(self, name: str, *commands: Command, **options: object) -> list[Reply]:
-        return [self._do(name, *command) for command in commands]
+        return [self.stats if command[0] == "INFO" else self._do(name, *command) for command in commands]
 
     def _do(self, name: str, _: str, command: str, slot: str, most: str = "") -> Reply:
         if name in self.refuses:
@@ -80,6 +82,16 @@ async def test_what_clients_deleted_while_a_replica_was_away_is_not_lost(written
     world["a"].info = {"uptime_in_seconds": "86400"}
     replica_view = (await with_shard_keys(asked, views_of(world, asked)))["b"]
     assert (replica_view.shard_keys, replica_view.reassigned_keys) == (0, 0)
+
+
+@pytest.mark.parametrize("queued", ["", "uvw"], ids=["drained", "turned over"])
+@pytest.mark.parametrize(("stats", "lost"), [("cmdstat_del:calls=3", 0), ("", 3)])
+async def test_jobs_that_clients_finished_while_a_replica_was_away_are_not_lost(queued, stats, lost) -> None:
+    asked = Keys({"a": {5: queued}, "b": {1: "xyz"}}, stats=stats)
+    world = shard(master_link_down_since_seconds="-1", uptime_in_seconds="3", master_replid="new")
+    world["a"].info = {"uptime_in_seconds": "86400"}
+    replica_view = (await with_shard_keys(asked, views_of(world, asked)))["b"]
+    assert replica_view.shard_keys + replica_view.reassigned_keys == lost
 
 
 @pytest.mark.parametrize(("history", "lost"), [("own", 0), ("of a dead primary", 12)])

@@ -96,6 +96,55 @@ def test_a_replica_is_promoted_only_if_no_other_copy_has_writes_that_it_lacks(
     assert next_step(held(views)) == step
 
 
+NO_HISTORY = {"master_replid2": "", "second_repl_offset": "-1"}
+CHANGED = KeyDifference(9, changed=9, complete=True)
+
+
+@pytest.mark.parametrize(
+    ("link_down", "primary", "backlog_ttl", "step"),
+    [
+        ("3602", NO_HISTORY, "3600", PROMOTE),
+        ("3603", NO_HISTORY, "3600", "merge"),
+        ("5", NO_HISTORY, "2", "merge"),
+        ("99999", NO_HISTORY, "0", PROMOTE),
+        ("99999", {}, "3600", PROMOTE),
+        ("60", {"master_replid2": "earlier"}, "3600", PROMOTE),
+        ("60", {"master_replid2": "later", "second_repl_offset": "900"}, "3600", "merge"),
+    ],
+    ids=[
+        *("the history cannot have expired", "it can", "it expires sooner", "it never expires"),
+        *("the offsets decide", "a file from an earlier history", "the primary has restarted twice"),
+    ],
+)
+def test_a_replica_that_may_be_outdated_is_not_promoted(link_down, primary, backlog_ttl, step):
+    views = held(waiting(CHANGED, primary, {"master_link_down_since_seconds": link_down}))
+    views["a"] = replace(views["a"], config={**views["a"].config, "repl-backlog-ttl": backlog_ttl})
+    assert next_step(views) == step
+
+
+def test_the_message_says_that_a_replica_may_just_be_outdated():
+    [problem] = newer_replica_problems(
+        waiting(CHANGED, NO_HISTORY, {"master_link_down_since_seconds": "7200"})
+    )
+    assert (
+        "for 9 keys, but may just be outdated, because its link has been down for 7200 s" in problem.message
+    )
+
+
+@pytest.mark.parametrize(
+    ("version", "difference", "proven"),
+    [
+        ("7.0.15", CHANGED, True),
+        ("6.2.14", CHANGED, False),
+        ("6.2.14", KeyDifference(9, missing=3, complete=True), True),
+    ],
+)
+def test_on_redis_6_the_advice_admits_that_a_newer_replica_is_a_guess(version, difference, proven):
+    [problem] = newer_replica_problems(held(waiting(difference, NO_HISTORY | {"redis_version": version})))
+    assert problem.commands == PROMOTE
+    assert ("no other node has" in problem.hint, "not proven" in problem.hint) == (proven, not proven)
+
+
 def test_extra_keys_on_a_replica_that_is_known_to_be_older_were_deleted() -> None:
     views = waiting(None, replica={"slave_repl_offset": "60"})
     views["A"] = replace(views["A"], shard_keys=1)

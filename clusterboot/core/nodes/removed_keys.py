@@ -1,0 +1,67 @@
+"""Decides whether the keys that only a replica has were removed on its primary in the ordinary way. Pure.
+
+In a job queue or a cache, all keys can turn over while a replica is away. The replica then looks just like
+the last copy of a shard that has lost its data. Only the primary's past tells the two apart.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+
+from clusterboot.core.nodes import replication_history as history
+from clusterboot.core.nodes.failovers import has_empty_slots, took_over_with_data
+from clusterboot.core.nodes.parsing import has_succeeded, successful_calls
+from clusterboot.core.nodes.views import View, Views, to_int
+from clusterboot.core.nodes.waiting_replicas import (
+    is_contained_in,
+    is_superseded,
+    kept_running,
+    was_linked_after_start,
+)
+
+# After one of these commands, keys may be missing by mistake. A node runs DELSLOTS before it takes another
+# node's slots without their keys.
+_WIPING_COMMANDS = ("flushall", "flushdb", "cluster|delslots")
+# The commands that can remove a key, such as DEL, or RPOP and ZREM when they take the last element. The
+# statistics also count the commands that scripts run.
+_REMOVING_COMMAND = re.compile(r"cmdstat_([\w.]*(?:del|unlink|pop|rem|move|rename|trim)\w*)")
+_REMOVAL_COUNTERS = ("expired_keys", "evicted_keys", "rdb_last_load_keys_expired")
+
+
+def were_removed(missing: int, replica: View, source: View, stats: Mapping[str, str], views: Views) -> bool:
+    """Whether clients, TTLs or eviction account for the `missing` keys that `source` lacks.
+
+    `stats` has the fields of the source's INFO and INFO commandstats, read after the keys were counted.
+    """
+    if replica.me.primary_id != source.id:
+        return False  # another server has the primary's address
+    if any(has_succeeded(stats, command) for command in _WIPING_COMMANDS) or has_empty_slots(source, views):
+        return False
+    removals = _count_removals(stats)
+    if kept_running(source, replica) and _has_always_had_its_data(source):
+        return removals > 0  # one command may have removed any number of keys
+    # The source has been through a restart or a failover. That may have cost keys even if it kept most of its
+    # data, as with an outdated AOF. So every missing key needs a removal.
+    has_replaced_it = took_over_with_data(source, views) and is_superseded(replica, source)
+    has_reloaded = history.has_aof_with_data(source) and not was_linked_after_start(replica, source)
+    kept_data = has_replaced_it or has_reloaded or is_contained_in(replica, source)
+    return kept_data and removals >= missing
+
+
+def _has_always_had_its_data(primary: View) -> bool:
+    """Whether a primary was not promoted, and has not recently restarted without loading an AOF."""
+    if history.was_promoted(primary):
+        return False
+    # A rewrite makes an AOF that was missing at the start look like one that was loaded.
+    loaded_aof = history.has_aof_with_data(primary) and primary.info.get("aof_rewrites", "0") == "0"
+    return loaded_aof or not history.restarted_recently(primary)
+
+
+def _count_removals(stats: Mapping[str, str]) -> int:
+    """Estimate how many keys a server has removed since it started, counting one for each command."""
+    count = sum(to_int(stats.get(counter, "")) for counter in _REMOVAL_COUNTERS)
+    for field in stats:
+        if match := _REMOVING_COMMAND.fullmatch(field):
+            count += successful_calls(stats, match[1])
+    return count
