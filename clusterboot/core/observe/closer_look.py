@@ -80,7 +80,7 @@ async def _check_cluster_merge(
     auth = topology.nodes[0].auth
     # The IDs of the primaries that our nodes are about to sync from. Such a sync may replace a node's keys.
     sync_sources = {view.me.primary_id for view in views.values() if view.key_count and not view.in_sync}
-    unlisted, silent = await _look_at_unlisted(fleet, views, sync_sources, auth, until)
+    unlisted, silent = await _look_at_unlisted(fleet, views, away_ids.values(), sync_sources, auth, until)
     try:
         at_risk = await nodes_losing_keys(fleet, views, unlisted)
         # The old primaries are needed only for the commands that separate the clusters. Those commands are
@@ -105,7 +105,12 @@ async def _check_cluster_merge(
 
 
 async def _look_at_unlisted(
-    fleet: Asker, views: Views, sync_sources: Container[str | None], auth: Auth | None, until: float
+    fleet: Asker,
+    views: Views,
+    away_ids: Container[str],
+    sync_sources: Container[str | None],
+    auth: Auth | None,
+    until: float,
 ) -> tuple[Views, dict[str, Problem]]:
     """Query the members that are not in the topology, but no more than `SMALL_CLUSTER` of them.
 
@@ -122,7 +127,9 @@ async def _look_at_unlisted(
     while len(asked) < SMALL_CLUSTER:  # repeat, because unlisted nodes may know more unlisted nodes
         outside = views.with_views(unlisted).outside_lines
         unasked = {}
-        for lines in outside.values():
+        for node_id, lines in outside.items():
+            if node_id in away_ids:
+                continue  # it is in the topology, and may have come back since the look
             for line in lines.values():
                 if line.healthy and line.address not in asked:
                     unasked[line.address] = line
