@@ -29,9 +29,11 @@ class NodeRow(NamedTuple):
     `memory` is the number of bytes that count toward `maxmemory`. `keys`, `memory` and `maxmemory` are None
     if INFO does not report them, and `maxmemory` is also None if there is no limit.
 
-    `state` is "ok", "fail", or "away" if the node did not answer. `unseen` names the nodes that this node
-    does not see. `unseen_by` names the nodes that do not see this node. Only `status` fills in
-    `ops_per_second` and `response_seconds` (the response time).
+    `state` is "ok", "fail", or "away" if the node did not answer. A node may be "ok" and still not do its
+    job. `trouble` then says why, in a few words.
+
+    `unseen` names the nodes that this node does not see. `unseen_by` names the nodes that do not see this
+    node. Only `status` fills in `ops_per_second` and `response_seconds` (the response time).
 
     For a node that is away, `last_place` is what the other nodes know about it. If it was a primary and has
     been replaced, the `primary` in that place is its probable successor.
@@ -54,6 +56,7 @@ class NodeRow(NamedTuple):
     ops_per_second: int | None = None
     response_seconds: float | None = None
     last_place: Place | None = None
+    trouble: str | None = None
 
 
 class BoostReport(NamedTuple):
@@ -214,6 +217,7 @@ class StatusResult(NamedTuple):
     nodes: tuple[NodeRow, ...]
     warnings: tuple[Problem, ...] = ()
     service: Service | None = None  # None if the slots were not checked
+    run_is_active: bool = False  # whether a `roll` or `up --rebalance` is changing the cluster
 
     @property
     def health(self) -> Health:
@@ -221,7 +225,7 @@ class StatusResult(NamedTuple):
         from clusterboot.core.diagnosis.health import Service, health_of
 
         service = self.service or Service("unknown", "the slots were not checked")
-        return health_of(service, self.verdict.reasons, self.warnings)
+        return health_of(service, self.verdict.reasons, self.warnings, run_is_active=self.run_is_active)
 
     @property
     def ready(self) -> bool:

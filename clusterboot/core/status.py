@@ -12,9 +12,9 @@ from clusterboot.base.causes import Cause
 from clusterboot.base.deadline import Deadline
 from clusterboot.base.wording import count_of
 from clusterboot.core.application.settings import Layout
-from clusterboot.core.control.other_run import beside_other_run, other_run_warning
+from clusterboot.core.control.other_run import other_run_warning
 from clusterboot.core.diagnosis.health import service_of
-from clusterboot.core.diagnosis.priority import prioritize
+from clusterboot.core.diagnosis.priority import beside_other_run, may_come_from_other_run, prioritize
 from clusterboot.core.diagnosis.reasons import Findings, memory_problems, missing_slots_problem
 from clusterboot.core.diagnosis.slow_nodes import slow_node_warnings
 from clusterboot.core.diagnosis.verdict import UNRESPONSIVE, Judge, failed_slots, served_slots
@@ -26,7 +26,7 @@ from clusterboot.core.keys.compare_replicas import with_replica_diffs
 from clusterboot.core.nodes.borrowed import Settings, with_marks
 from clusterboot.core.nodes.leftover_settings import borrowed_setting_warnings, unmarked_setting_warnings
 from clusterboot.core.nodes.masterauth import primary_by_replica
-from clusterboot.core.nodes.memory import uneven_memory_warnings
+from clusterboot.core.nodes.memory import memory_warnings
 from clusterboot.core.nodes.views import Views, to_int
 from clusterboot.core.observe.client_access import access_warnings
 from clusterboot.core.observe.closer_look import RECHECK_SECONDS, examine_closely, find_urgent_problems
@@ -42,8 +42,8 @@ from clusterboot.core.plan.steps import AddSlots
 from clusterboot.core.results import NodeRow, StatusResult
 from clusterboot.core.safety import preflight
 from clusterboot.core.safety.absent_nodes import with_start_advice
-from clusterboot.core.safety.empty_restarts import empty_restart_warnings
 from clusterboot.core.safety.held_syncs import blocking_hold_problems
+from clusterboot.core.safety.lossy_restarts import lossy_restart_warnings
 from clusterboot.core.safety.preflight import away_node_ids
 from clusterboot.errors import ClusterbootError, Exit, Kind, NodeFailed, Problem, Urgency
 from clusterboot.events import Note, Phase, Reporter
@@ -102,7 +102,9 @@ async def status(
         await asyncio.sleep(_POLL_SECONDS)
     if for_clients:
         result = await _with_application_warnings(result, fleet, views, until)
-    result = await _with_other_run(result, fleet, views, until)
+    problems = result.verdict.reasons + result.warnings
+    if for_clients or any(may_come_from_other_run(problem) for problem in problems):
+        result = await _with_other_run(result, fleet, views)
     if timed:
         members_look = look._replace(views=views)
         result = await _with_activity(result, fleet, members_look, until)
@@ -156,12 +158,12 @@ async def _result_of_look(
     problems += memory_problems(judge, views)
     if away_ids:
         problems += _lost_slot_problems(views)
-    problems += empty_restart_warnings(views)
+    problems += lossy_restart_warnings(views)
     problems += goal.warnings
     problems += await _open_slot_warnings(fleet, views, until)
     problems += members.leaving.pending_warnings()
     problems += members.leaving.warnings
-    problems += uneven_memory_warnings(topology, views)
+    problems += memory_warnings(topology, views)
     problems += await _running_move_warnings(fleet, views)
     problems += await _unserved_key_warnings(fleet, views)
     problems += borrowed_setting_warnings(views)
@@ -203,13 +205,13 @@ async def _with_application_warnings(
     return result._replace(warnings=(*result.warnings, *warnings))
 
 
-async def _with_other_run(result: StatusResult, fleet: Asker, views: Views, until: float) -> StatusResult:
+async def _with_other_run(result: StatusResult, fleet: Asker, views: Views) -> StatusResult:
     """Return the result. If another run is active, a warning about that run comes before all others."""
     problems = result.verdict.reasons + result.warnings
-    other_run = await other_run_warning(fleet, views, problems, until)
+    other_run = await other_run_warning(fleet, views, problems)
     if other_run is None:
         return result
-    return result._replace(warnings=(other_run, *beside_other_run(result.warnings)))
+    return result._replace(warnings=(other_run, *beside_other_run(result.warnings)), run_is_active=True)
 
 
 async def _with_activity(result: StatusResult, fleet: Asker, look: Look, until: float) -> StatusResult:

@@ -219,7 +219,8 @@ def _node_table(result: UpResult, max_rows: int) -> list[str]:
             cells.append(f"replica of {_escape_cell(words.node_label(row.primary))}")
         else:
             cells.append(row.role or "")
-        cells += [row.slots.summary, _STATE_LABELS[row.state], _escape_cell(row.version or "")]
+        state = row.trouble if row.state == "ok" and row.trouble else _STATE_LABELS[row.state]
+        cells += [row.slots.summary, state, _escape_cell(row.version or "")]
         lines.append(_table_row(cells))
     return lines + _omitted_note(result.nodes, max_rows, "node")
 

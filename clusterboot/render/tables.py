@@ -196,6 +196,8 @@ def _state_cell(row: NodeRow, mesh_only: bool, isolated: Set[str]) -> Part:
         return ("not seen", BAD)
     if mesh_only:
         return ""
+    if row.state == "ok" and row.trouble:
+        return (row.trouble, WARN if row.role == "replica" else BAD)
     style = GOOD if row.state == "ok" else BAD
     return (sanitize(row.state), style)
 

@@ -19,7 +19,7 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import AsyncIterator, Collection, Sequence
+from collections.abc import AsyncIterator, Collection, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from typing import Literal, NamedTuple
 
@@ -30,7 +30,7 @@ from clusterboot.errors import NodeFailed, Problem, Refused, refusal, warning
 from clusterboot.events import Warn
 from clusterboot.wire.ask import Asker, as_text, ask_all, ask_each, ask_or_raise
 from clusterboot.wire.open_files import raise_nofile_limit
-from clusterboot.wire.replies import Command, FilteredCommand, Rejected, parse_config
+from clusterboot.wire.replies import Command, FilteredCommand, Rejected, Reply, parse_config
 
 # How many nodes carry the lock. They are called arbiters, and are the members with the lowest IDs. A single
 # arbiter would not be enough, because it may restart or leave the cluster during the run.
@@ -342,21 +342,38 @@ async def find_other_run(fleet: Asker, views: Views, own: Lock | None = None) ->
     return await _find_active_run(fleet, _arbiters(views), own_token)
 
 
+async def spot_other_run(fleet: Asker, views: Views, seconds: float) -> Problem | None:
+    """Like `find_other_run`, but skip nodes that do not answer in `seconds`. So None proves nothing.
+
+    The other run may be restarting one of the arbiters right now.
+    """
+    replies, _ = await ask_all(_arbiters(views), lambda node: fleet.ask(node, _LIST_RUNS, timeout=seconds))
+    return _active_run(_connections_in(replies))
+
+
 async def _find_active_run(fleet: Asker, nodes: Sequence[str], own_token: str) -> Problem | None:
     """Return the refusal if any of `nodes` lists a run in state `moves` whose token is not `own_token`."""
     connections = await _list_clients(fleet, nodes)
-    others = [(node, client) for node, client in connections if client.token != own_token]
-    active_token = next((client.token for _, client in others if client.state == "moves"), None)
-    if not active_token:
+    return _active_run([(node, client) for node, client in connections if client.token != own_token])
+
+
+def _active_run(connections: Sequence[tuple[str, Client]]) -> Problem | None:
+    """Return the refusal if one of the connections belongs to a run in state `moves`."""
+    token = next((client.token for _, client in connections if client.state == "moves"), None)
+    if not token:
         return None
-    return _other_run_refusal([(node, client) for node, client in others if client.token == active_token])
+    return _other_run_refusal([(node, client) for node, client in connections if client.token == token])
 
 
 async def _list_clients(fleet: Asker, nodes: Sequence[str]) -> list[tuple[str, Client]]:
     """Return all runs' connections to `nodes`, each with the name of its node."""
     replies = await asyncio.gather(*(fleet.ask(node, _LIST_RUNS) for node in nodes))
+    return _connections_in(dict(zip(nodes, replies, strict=True)))
+
+
+def _connections_in(replies: Mapping[str, list[Reply]]) -> list[tuple[str, Client]]:
     connections = []
-    for node, [reply] in zip(nodes, replies, strict=True):
+    for node, [reply] in replies.items():
         for client in parse_clients(as_text(reply)):
             connections.append((node, client))
     return connections

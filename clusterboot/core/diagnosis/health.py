@@ -2,7 +2,7 @@
 
 Ready says whether the cluster matches its topology. Health says how much the application is affected:
 
-    ok          Ready, and no warning shows a fault
+    ok          Ready, and no warning shows a fault; a shape that the user has chosen is none
     warning     clients are served, but something is wrong; for example, a replica is down
     critical    slots are not served, writes are refused, or keys are at risk
     unknown     clusterboot cannot query a node that may be serving slots
@@ -17,7 +17,7 @@ from clusterboot.base.causes import Cause
 from clusterboot.base.slots import ALL_SLOTS, Slots, union
 from clusterboot.base.wording import inflect, with_verb
 from clusterboot.core.nodes.memory import is_full
-from clusterboot.core.nodes.views import Views
+from clusterboot.core.nodes.views import View, Views
 from clusterboot.errors import Kind, Lasting, Problem, Urgency
 
 Level = Literal["ok", "warning", "critical", "unknown"]
@@ -62,13 +62,18 @@ def service_of(
         noun = "slot" if len(unserved) == 1 else "slots"
         summary = f"{len(unserved):,} {noun} not served"
         return Service("critical", summary, nodes=_owners(unserved, views, ids))
-    refusing = [view.name for view in serving if view.lacks_replicas or is_full(view) or not view.writable]
+    refusing = [view.name for view in serving if refuses_writes(view)]
     if refusing:
         return Service("critical", f"{with_verb(refusing, 'refuses')} writes", nodes=refusing)
     if missing:
         summary = f"cannot tell whether {len(missing):,} of the slots {inflect('is', missing)} served"
         return Service("unknown", summary, nodes=_owners(missing, views, ids))
     return Service("ok", "all slots served")
+
+
+def refuses_writes(primary: View) -> bool:
+    """Whether a primary rejects writes, because it lacks replicas, memory or a working disk."""
+    return primary.lacks_replicas or is_full(primary) or not primary.writable
 
 
 def _maybe_served(views: Views, cause_by_id: Mapping[str, Cause]) -> Slots:
@@ -103,9 +108,19 @@ def faults_among(warnings: Iterable[Problem]) -> list[Problem]:
     return [problem for problem in warnings if problem.kind not in _NO_FAULT]
 
 
-def health_of(service: Service, reasons: Sequence[Problem], warnings: Sequence[Problem]) -> Health:
+def health_of(
+    service: Service, reasons: Sequence[Problem], warnings: Sequence[Problem], *, run_is_active: bool = False
+) -> Health:
     """Return the health, given the reasons why the cluster is not Ready and the warnings about it."""
-    problems = (*reasons, *faults_among(warnings))
+    faults = [problem for problem in faults_among(warnings) if problem.lasting is not Lasting.BY_DESIGN]
+    health = _health_with(service, reasons, problems=(*reasons, *faults))
+    if run_is_active:
+        # The line has room for only one problem, and that is rarely the run itself.
+        return health._replace(summary=f"{health.summary}, a 'roll' or 'up --rebalance' is running")
+    return health
+
+
+def _health_with(service: Service, reasons: Sequence[Problem], problems: tuple[Problem, ...]) -> Health:
     if mistakes := [problem for problem in reasons if problem.kind is Kind.LISTED_TWICE]:
         return Health("unknown", "the topology is wrong", _with_first(mistakes, problems))
     risks = [problem for problem in problems if _risks_keys(problem)]
@@ -124,6 +139,8 @@ def health_of(service: Service, reasons: Sequence[Problem], warnings: Sequence[P
 
 def _risks_keys(problem: Problem) -> bool:
     """Whether keys are lost, out of the clients' reach, or about to be overwritten."""
+    if problem.transient:
+        return False  # a pending failover is urgent, but keeps the keys
     return (
         problem.urgency in (Urgency.KEYS_IN_DANGER, Urgency.CLONE)
         or problem.lasting is Lasting.RISKS_KEYS

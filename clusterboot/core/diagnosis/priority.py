@@ -5,12 +5,33 @@ This is the only module that hides or sorts problems by their code.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from collections.abc import Set as AbstractSet
 
 from clusterboot.base.command_lines import UP
 from clusterboot.core.nodes.views import group_pairs
 from clusterboot.errors import Exit, Kind, Problem, Urgency
+
+# Warnings that are false while another run is active, because that run is still using the keys and settings
+# that they report.
+_MISLEADING = {"keys-unserved", "lowered-timers-found"}
+# Warnings that describe the other run's unfinished work. They are still shown, because scripts may wait for
+# them to clear.
+_UNFINISHED = {
+    "primary-without-slots",
+    "shares-differ",
+    "slots-moving",
+    "slots-open",
+    "failed-over",
+    "failover-not-followed",
+    "majority-at-risk",
+    "mixed-versions",
+    "primaries-differ",
+    "replica-moved",
+    "replicas-fewer",
+    "retire-pending",
+    "settings-differ",
+}
 
 
 def prioritize(problems: Iterable[Problem]) -> tuple[Problem, ...]:
@@ -27,7 +48,7 @@ def prioritize(problems: Iterable[Problem]) -> tuple[Problem, ...]:
     shown: list[Problem] = []
     hides: set[object] = set()  # the `hides` of all more urgent problems, whether shown or hidden
     for rank in sorted(by_rank):
-        shown += [problem for problem in by_rank[rank] if not is_hidden(hides, problem)]
+        shown += [problem for problem in by_rank[rank] if not _is_hidden(hides, problem)]
         for problem in by_rank[rank]:
             hides.update(problem.hides)
     top_rank = _rank(shown[0]) if shown else Urgency.WARNING
@@ -38,7 +59,28 @@ def prioritize(problems: Iterable[Problem]) -> tuple[Problem, ...]:
     return tuple(_defer_advice(top_rank, problem, refused=refused) for problem in shown)
 
 
-def is_hidden(hides: AbstractSet[object], problem: Problem) -> bool:
+def may_come_from_other_run(problem: Problem) -> bool:
+    """Whether an active `up --rebalance` or `roll` could explain a problem."""
+    is_error = problem.exit is not Exit.DONE
+    return is_error or _is_hidden(_MISLEADING | _UNFINISHED, problem)
+
+
+def beside_other_run(warnings: Iterable[Problem]) -> Iterator[Problem]:
+    """Yield the warnings that are still true while another run is active.
+
+    Warnings about that run's unfinished work lose their hints, because following a hint would interfere with
+    the run.
+    """
+    # The caller adds its own "rebalance-running" warning, so drop any earlier one.
+    dropped = _MISLEADING | {"rebalance-running"}
+    for warning in warnings:
+        if _is_hidden(dropped, warning):
+            continue
+        hides_advice = _is_hidden(_UNFINISHED, warning)
+        yield warning.with_hint(None) if hides_advice else warning
+
+
+def _is_hidden(hides: AbstractSet[object], problem: Problem) -> bool:
     """Whether `problem` is hidden by `hides`, which comes from the `hides` field of other problems."""
     # An entry in `hides` is a code, an exit status, or a (code, node) pair.
     ways_to_name = {problem.code, problem.exit, (problem.code, problem.node)}

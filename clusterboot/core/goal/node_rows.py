@@ -5,10 +5,12 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from clusterboot.base.slots import NO_SLOTS
+from clusterboot.core.diagnosis.health import refuses_writes
 from clusterboot.core.diagnosis.verdict import Verdict
 from clusterboot.core.nodes.memory import memory_and_limit
 from clusterboot.core.nodes.replication_history import was_promoted
-from clusterboot.core.nodes.views import Peer, Views
+from clusterboot.core.nodes.views import Peer, View, Views
+from clusterboot.core.nodes.waiting_replicas import has_syncs_on_hold
 from clusterboot.core.plan.placement import Place
 from clusterboot.core.results import NodeRow
 from clusterboot.topology import Node, Topology
@@ -58,9 +60,24 @@ def node_rows(
             keys=None if view.hides_info else view.key_count,
             memory=used,
             maxmemory=limit,
+            trouble=_trouble(view, views),
         )
 
     return tuple(row(node) for node in topology.nodes)
+
+
+def _trouble(view: View, views: Views) -> str | None:
+    """Return why a node does not do its job, although its cluster_state may be ok."""
+    if not view.me.is_replica:
+        return "no writes" if refuses_writes(view) else None
+    if not view.writable:
+        return "cannot save"
+    if view.in_sync:
+        return None
+    is_sync_running = view.info.get("master_sync_in_progress") == "1"
+    primary = views.primary_of(view)
+    is_held = primary is not view and has_syncs_on_hold(primary) and not is_sync_running
+    return "sync on hold" if is_held else "not in sync"
 
 
 def _last_place(node_id: str, views: Views, name_by_id: Mapping[str, str]) -> Place | None:

@@ -1,14 +1,16 @@
-"""How full the nodes' memory is, and whether balancing it would help. Pure."""
+"""How full the nodes' memory is, whether writes will fail, and whether balancing it would help. Pure."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
 from math import inf
 
 from clusterboot.base.command_lines import REBALANCE
+from clusterboot.base.wording import inflect, join_few
+from clusterboot.core.nodes.parsing import parse_assignments
 from clusterboot.core.nodes.views import View, Views, to_int
-from clusterboot.errors import Problem, warning
+from clusterboot.errors import Kind, Problem, warning
 from clusterboot.topology import Topology
 
 # A server is nearly full at this percentage of maxmemory. There is then still time to move slots before the
@@ -17,6 +19,9 @@ NEARLY_FULL_PERCENT = 90
 # Balancing is suggested only if it would leave every primary at or below this percentage of maxmemory, with
 # room to grow. If a primary would stay above it, only more memory helps.
 SAFE_PERCENT = 80
+# With a volatile- policy, a node runs out of keys to evict gradually. It is about to, once less than this
+# fraction of its keys have a TTL.
+_FEW_EVICTABLE = 0.01
 # A client's buffers and one write may use this many bytes.
 _WRITE_BYTES = 1_000_000
 # On a small node, the buffers and the write are assumed to use at most this fraction of maxmemory.
@@ -79,19 +84,25 @@ def is_full(view: View) -> bool:
     running_trims = to_int(view.cluster.get("cluster_slot_migration_active_trim_running", ""))
     if pending_frees or running_trims:
         return False
-    return _has_nothing_to_evict(view)
+    return _evictable_keys(view) == 0
 
 
-def _has_nothing_to_evict(view: View) -> bool:
-    """Return whether a node has no keys that its maxmemory-policy lets it evict."""
+def _evictable_keys(view: View) -> int | None:
+    """Return how many keys a node's maxmemory-policy lets it evict; None if the policy is unknown."""
     policy = view.info.get("maxmemory_policy", "")
     if policy.startswith("volatile-"):
         # Only keys with a TTL can be evicted. A database line looks like "keys=3,expires=0,avg_ttl=0".
-        databases = [line for name, line in view.info.items() if name.startswith("db")]
-        return all(",expires=0," in line for line in databases)
+        databases = [line.split(",") for name, line in view.info.items() if name.startswith("db")]
+        return sum(to_int(parse_assignments(fields).get("expires", "")) for fields in databases)
     if policy.startswith("allkeys-"):
-        return not view.key_count
-    return policy == "noeviction"
+        return view.key_count
+    return 0 if policy == "noeviction" else None
+
+
+def _can_make_room(view: View) -> bool:
+    """Whether a node will go on taking writes once it is full, by evicting keys."""
+    evictable = _evictable_keys(view)
+    return evictable is not None and evictable > _FEW_EVICTABLE * view.key_count
 
 
 def data_size(info: Mapping[str, str]) -> int:
@@ -121,6 +132,39 @@ def backlog_headroom(view: View) -> int:
 def percent_full(used: float, limit: int) -> int:
     """Return how full a node is, in percent; 100 only if it has reached its limit."""
     return int(100 * used / limit)
+
+
+def memory_warnings(topology: Topology, views: Views) -> Iterator[Problem]:
+    """Yield the warnings about primaries that are nearly full. Each primary is named in at most one."""
+    uneven = list(uneven_memory_warnings(topology, views))
+    yield from uneven
+    already_named = {problem.node for problem in uneven}
+    yield from _low_memory_warnings(view for view in views.primaries if view.name not in already_named)
+
+
+def _low_memory_warnings(primaries: Iterable[View]) -> Iterator[Problem]:
+    """Yield a warning if primaries are nearly full, and will reject writes instead of evicting keys."""
+    percent_by_name = {}
+    for view in primaries:
+        used, limit = memory_and_limit(view)
+        if not (used and limit and view.me.slots) or _can_make_room(view):
+            continue
+        # A primary that already rejects writes is reported as not Ready instead.
+        if percent_full(used, limit) >= NEARLY_FULL_PERCENT and not is_full(view):
+            percent_by_name[view.name] = percent_full(used, limit)
+    if not percent_by_name:
+        return
+    names = sorted(percent_by_name, key=lambda name: -percent_by_name[name])
+    usage = join_few([f"{name} ({percent_by_name[name]}%)" for name in names])
+    message = (
+        f"{usage} will reject writes at maxmemory, because {inflect('its', names)} maxmemory-policy leaves "
+        "little or nothing to evict."
+    )
+    hint = (
+        "raise maxmemory with CONFIG SET and in the config file, also on the replicas. Otherwise delete "
+        f"keys, or add a shard and run '{REBALANCE}'"
+    )
+    yield warning("memory-low", message, names[0], hint=hint)
 
 
 def uneven_memory_warnings(topology: Topology, views: Views) -> Iterator[Problem]:
@@ -158,4 +202,5 @@ def uneven_memory_warnings(topology: Topology, views: Views) -> Iterator[Problem
         hint = f"set 'balance: memory' in the topology file{extra_step}, then {hint}"
     usage = f"{fullest} uses {percent_by_name[fullest]}% of its maxmemory"
     message = f"{usage}, but no other primary uses more than {percent_by_name[runner_up]}%."
-    yield warning("memory-uneven", message, fullest, hint=hint)
+    kind = Kind.NOTE if _can_make_room(views[fullest]) else Kind.OTHER  # a full cache that evicts is healthy
+    yield warning("memory-uneven", message, fullest, hint=hint, kind=kind)

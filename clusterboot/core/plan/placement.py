@@ -23,7 +23,7 @@ from clusterboot.core.nodes.versions import RdbFormats, rdb_readable
 from clusterboot.core.plan import spread
 from clusterboot.core.plan.named_shards import with_fresh_shard_roles
 from clusterboot.core.plan.shared_domains import shared_domain_warnings
-from clusterboot.errors import Kind, Problem, warning
+from clusterboot.errors import Kind, Lasting, Problem, warning
 from clusterboot.topology import Node, Role, Topology
 from clusterboot.topology.model import implied_shard_count
 
@@ -367,7 +367,7 @@ def few_primaries_warnings(count: int) -> Iterator[Problem]:
         primaries_phrase = count_of(count, "primary", "primaries")
         message = f"with only {primaries_phrase}, there is no majority to approve a failover when one fails."
         hint = "use at least three primaries if the cluster must survive the loss of one"
-        yield warning("few-primaries", message, hint=hint, kind=Kind.FEW_PRIMARIES)
+        yield warning("few-primaries", message, hint=hint, kind=Kind.FEW_PRIMARIES, lasting=Lasting.BY_DESIGN)
 
 
 def _warnings(

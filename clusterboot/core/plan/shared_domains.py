@@ -10,7 +10,7 @@ from clusterboot.base.command_lines import REBALANCE
 from clusterboot.base.wording import count_of, inflect, join_few, join_words
 from clusterboot.core.nodes.versions import RdbFormats
 from clusterboot.core.plan.spread import improved_pairs
-from clusterboot.errors import Problem, warning
+from clusterboot.errors import Lasting, Problem, warning
 from clusterboot.topology import Node, Topology
 
 
@@ -29,8 +29,16 @@ def shared_domain_warnings(
             hint = _unpin_hint(domain, topology, primary_of, formats)
             if hint is None:
                 hint = _replace_hint(domain, replicas)
-            warnings[domain] = warning(code, f"{message} They can fail together.", hint=hint)
+            lasting = Lasting.BY_DESIGN if _has_only_one(domain, topology) else Lasting.UNTIL_FIXED
+            warnings[domain] = warning(code, f"{message} They can fail together.", hint=hint, lasting=lasting)
     return warnings
+
+
+def _has_only_one(domain: str, topology: Topology) -> bool:
+    """Whether all nodes are in one zone, or on one host, so that no layout can separate them."""
+    if domain == "zone":
+        return len({node.zone for node in topology.nodes}) == 1
+    return len({node.host for node in topology.nodes}) == 1
 
 
 def rebalance_hint(

@@ -6,7 +6,8 @@ from collections.abc import Collection, Iterable, Mapping
 
 from clusterboot.core.control.act import command_for
 from clusterboot.core.control.lock import find_other_run
-from clusterboot.core.control.other_run import beside_other_run, other_run_warning
+from clusterboot.core.control.other_run import other_run_warning
+from clusterboot.core.diagnosis.priority import beside_other_run, may_come_from_other_run
 from clusterboot.core.goal.examine import Goal
 from clusterboot.core.keys.unserved_keys import keys_elsewhere_problems, unchecked_warnings, unserved_warnings
 from clusterboot.core.nodes.leftover_settings import borrowed_setting_warnings
@@ -83,9 +84,9 @@ async def check_other_run(run: Run, goal: Goal) -> None:
 async def warn_of_other_run(run: Run, problems: Collection[Problem]) -> None:
     """Warn if another active run may have caused `problems`. Later warnings omit advice about its work."""
     holds_lock = run.lock is not None
-    if holds_lock:
+    if holds_lock or not any(may_come_from_other_run(problem) for problem in problems):
         return
-    other_run = await other_run_warning(run.fleet, run.views, problems, until=run.deadline.end)
+    other_run = await other_run_warning(run.fleet, run.views, problems)
     if other_run:
         run.warn((other_run,))
         run.warnings.revise = beside_other_run  # filters all later warnings

@@ -6,14 +6,15 @@ from dataclasses import replace
 
 import pytest
 
-from clusterboot.core.diagnosis.health import Service, health_of, service_of
+from clusterboot.core.diagnosis.health import Service, faults_among, health_of, service_of
 from clusterboot.core.nodes.views import Views
+from clusterboot.core.plan.placement import place_nodes
 from clusterboot.core.plan.steps import Failover
-from clusterboot.core.safety.empty_restarts import empty_restart_warnings
-from clusterboot.errors import Kind, Urgency, node_problem, not_ready, warning
+from clusterboot.errors import Kind, Lasting, Urgency, node_problem, not_ready, warning
 from clusterboot.render import check
 from tests.core.goal.live_clusters import add, running
 from tests.harness.problem_cases import codes_of
+from tests.models.world import node, topology
 
 SERVED = Service("ok", "all slots served")
 
@@ -116,39 +117,35 @@ def test_the_line_names_the_cause_of_the_outage_and_stays_one_line():
     assert check.line(health_of(SERVED, [], [])) == "OK: all slots served"
 
 
-EMPTY_START = {"uptime_in_seconds": "90", "rdb_last_load_keys_loaded": "0", "second_repl_offset": "-1"}
+def test_the_line_says_that_a_run_is_active_whatever_else_it_reports():
+    running = "a 'roll' or 'up --rebalance' is running"
+    down = [node_problem("x", "b is down.", "b")]
+    line = check.line(health_of(SERVED, down, [], run_is_active=True))
+    assert line == f"WARNING: all slots served, {running}; b is down. [x]"
+    risk = [not_ready("y", "", urgency=Urgency.KEYS_IN_DANGER)]
+    assert health_of(SERVED, risk, [], run_is_active=True).summary == f"keys at risk, {running}"
+
+
+def test_a_pending_failover_is_an_outage_but_no_risk_to_keys():
+    pending = not_ready("a", "", urgency=Urgency.KEYS_IN_DANGER, lasting=Lasting.TRANSIENT)
+    health = health_of(Service("critical", "9 slots not served"), [pending], [])
+    assert (health.level, health.summary) == ("critical", "9 slots not served")
 
 
 @pytest.mark.parametrize(
-    ("info", "keys", "other_keys", "warns"),
+    ("places", "code", "level"),
     [
-        ({}, 0, 1000, True),
-        ({}, 400, 1000, True),
-        ({"rdb_last_load_keys_loaded": None}, 0, 1000, True),
-        ({"rdb_last_load_keys_loaded": None}, 1, 1000, False),
-        ({}, 600, 1000, False),
-        ({}, 0, 2, False),
-        ({"uptime_in_seconds": "3600"}, 0, 1000, False),
-        ({"rdb_last_load_keys_loaded": "7"}, 7, 1000, False),
-        ({"second_repl_offset": "15"}, 0, 1000, False),
-        ({"aof_enabled": "1"}, 0, 1000, False),
-        ({"aof_enabled": "1", "aof_base_size": "0", "redis_version": "6.2.14"}, 9, 1000, True),
-        ({"imported_keys": "1"}, 0, 1000, False),
-        ({"stats_reset": "1"}, 0, 1000, False),
+        ("h1 h2 h2 h1", "few-primaries", "ok"),
+        ("h1 h1 h1 h1 h1 h1", "replica-same-host", "ok"),
+        ("h1/z h2/z h3/z h4/z h5/z h6/z", "replica-same-zone", "ok"),
+        ("h1 h1 h1 h1 h1 h2", "replica-same-host", "warning"),
     ],
 )
-def test_a_primary_that_restarted_empty_is_reported_while_it_lacks_most_keys(info, keys, other_keys, warns):
-    world = running(3, 1)
-    world["p1"].info = {name: value for name, value in (EMPTY_START | info).items() if value is not None}
-    world["p1"].keys = keys
-    world["p2"].keys = world["p3"].keys = other_keys
-    assert codes_of(empty_restart_warnings(world.views())) == (["shard-emptied"] if warns else [])
-
-
-def test_a_new_primary_has_not_restarted():
-    world = running(3, 1)
-    world["p1"].info = EMPTY_START
-    world["p2"].keys = world["p3"].keys = 1000
-    views = dict(world.views())
-    views["p1"] = replace(views["p1"], cluster={"cluster_stats_messages_meet_received": "1"})
-    assert list(empty_restart_warnings(Views(views))) == []
+def test_a_shape_that_the_user_chose_is_no_fault_for_the_check_but_is_for_strict(places, code, level):
+    nodes = []
+    for number, place in enumerate(places.split(), 1):
+        host, _, zone = place.partition("/")
+        nodes.append(node(f"n{number}", host=host, zone=zone or None))
+    warnings = place_nodes(topology(*nodes, replicas=1)).warnings
+    assert codes_of(faults_among(warnings)) == [code]
+    assert health_of(SERVED, [], warnings).level == level

@@ -6,7 +6,8 @@ from dataclasses import replace
 
 import pytest
 
-from clusterboot.core.nodes.memory import is_full, memory_and_limit, uneven_memory_warnings
+from clusterboot.core.diagnosis.health import faults_among
+from clusterboot.core.nodes.memory import is_full, memory_and_limit, memory_warnings, uneven_memory_warnings
 from clusterboot.core.nodes.views import View
 from clusterboot.errors import Problem
 from clusterboot.topology import Topology
@@ -127,6 +128,45 @@ def test_a_primary_that_refuses_writes_is_not_warned_about() -> None:
     for policy, codes in (("noeviction", []), ("", ["memory-uneven"])):
         world["a"].info = {"used_memory": "101", "maxmemory": "100", "maxmemory_policy": policy}
         assert [problem.code for problem in uneven_memory_warnings(sketch("a b"), world.views())] == codes
+
+
+@pytest.mark.parametrize(
+    ("used", "policy", "with_ttl", "faults"),
+    [
+        ("89 89", "noeviction", 0, []),
+        ("90 89", "noeviction", 1000, ["memory-low"]),
+        ("90 10", "noeviction", 0, ["memory-uneven"]),
+        ("101 89", "noeviction", 0, []),  # it is not Ready instead
+        ("100 100", "allkeys-lru", 0, []),
+        ("100 10", "allkeys-lru", 0, []),
+        ("100 100", "volatile-lru", 11, []),
+        ("100 100", "volatile-lru", 10, ["memory-low"]),
+    ],
+)
+def test_a_nearly_full_primary_is_a_fault_only_if_it_cannot_evict(used, policy, with_ttl, faults):
+    topology = sketch("a b c>a")
+    world = build(topology, "a:0-8191 b:8192-16383 c>a")
+    for name, size in zip("abc", [*used.split(), "99"], strict=True):
+        world[name].keys = 1000
+        world[name].info = {
+            "used_memory": size,
+            "maxmemory": "100",
+            "maxmemory_policy": policy,
+            "db0": f"keys=1000,expires={with_ttl},avg_ttl=0",
+        }
+    warnings = faults_among(memory_warnings(topology, world.views()))
+    assert [(problem.code, problem.node) for problem in warnings] == [(code, "a") for code in faults]
+
+
+def test_one_warning_names_the_nearly_full_primaries_with_the_fullest_first():
+    world = build(sketch("a b"), "a:0-8191 b:8192-16383")
+    for name, used in (("a", "91"), ("b", "97")):
+        world[name].info = {"used_memory": used, "maxmemory": "100", "maxmemory_policy": "noeviction"}
+    [problem] = memory_warnings(sketch("a b"), world.views())
+    assert problem.message == (
+        "b (97%) and a (91%) will reject writes at maxmemory, because their maxmemory-policy leaves "
+        "little or nothing to evict."
+    )
 
 
 def warnings_of(top: Topology, sizes: str) -> list[Problem]:
