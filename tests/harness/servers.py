@@ -65,7 +65,8 @@ DIFFER = {
 # last fsync is running. On a busy disk, a kill would lose writes that it has already confirmed.
 AOF = ("--appendonly", "yes", "--appendfsync", "no")
 # The default save points. In a test, they never lead to a save.
-RDB = ("--save", "3600 1", "--save", "300 100", "--save", "60 10000")
+# Redis 6.2 silently ignores a save point that is given as one word.
+RDB = ("--save", "3600", "1", "--save", "300", "100", "--save", "60", "10000")
 
 # Commands that only read. Any other subcommand counts as a change, so a test that says 'nothing was changed'
 # also notices new ways to change a node.
