@@ -46,6 +46,8 @@ DIFFER = {
     "leaving": ("redis810", "valkey91"),
     # 6.2 has no ADDSLOTSRANGE, no cluster-port and no CLUSTER LINKS.
     "forming": ("redis62", "redis70", "redis810", "valkey91"),
+    # A primary that restarts from an RDB file keeps its history since 7.0. Redis 8 syncs on two connections.
+    "restarting": ("redis62", "redis70", "redis810", "valkey91"),
     # Valkey 8 replicates SETSLOT, so replicas know which slots are open.
     "copying": ("redis810", "valkey80-tls"),
     # Keys of slots that a node does not serve: Redis 8.4 hides and deletes them, Valkey 8 only deletes them.

@@ -211,6 +211,16 @@ class Nodes:
 
         self.until(confirmed, "the replicas have all writes")
 
+    def shut_down(self, index: int) -> None:
+        """Shut a server down cleanly. It refuses that while it writes the first AOF after a full sync."""
+
+        def stopped() -> bool:
+            with suppress(OSError):
+                self.servers.call(index, "SHUTDOWN", timeout=30)
+            return self.servers.processes[index].poll() is not None
+
+        self.until(stopped, "it has stopped", 60)
+
     def until(self, condition: Callable[[], object], what: str, seconds: float = 30.0) -> None:
         """Wait for a condition. If it never becomes true, fail the test with `what`."""
         wait_until(condition, what, seconds)

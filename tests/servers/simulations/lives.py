@@ -25,7 +25,7 @@ import traceback
 from collections import Counter
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor, wait
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from itertools import product
 from typing import NamedTuple
 
@@ -146,7 +146,7 @@ class Life:
 
     def restart(self, index: int) -> None:
         with self.restarting:
-            self.stop(index)
+            self.nodes.shut_down(index)
             self.servers.restart(index)
 
     def disturbed(self, what: str) -> bool:
@@ -322,16 +322,6 @@ class Life:
         for shard in shards(self.nodes.addresses[self.members[0]]):
             self.nodes.wait_replicated(self.nodes.addresses.index(shard.address), len(shard.replicas))
 
-    def stop(self, index: int) -> None:
-        """Shut a server down cleanly. It refuses that while it writes the first AOF after a full sync."""
-
-        def stopped() -> bool:
-            with suppress(OSError):
-                self.servers.call(index, "SHUTDOWN", timeout=30)
-            return self.servers.processes[index].poll() is not None
-
-        wait_until(stopped, "it has stopped", 60)
-
     def check(self, *, restart: bool) -> None:
         """Compare all data with the model and, with `restart`, again after all servers have restarted."""
         with self.client.paused:
@@ -341,7 +331,7 @@ class Life:
                 for index in sorted(
                     everyone, key=lambda index: self.servers.call(index, "ROLE")[0] == "master"
                 ):
-                    self.stop(index)
+                    self.nodes.shut_down(index)
                 for index in everyone:
                     self.servers.restart(index)
                 self.run("status", self.file, "--wait", "60")
