@@ -42,7 +42,8 @@ NODE_TIMEOUT = "5000"
 QUICK_SYNCS = {"repl-diskless-sync": "yes", "repl-diskless-sync-delay": "0", "repl-backlog-size": "10mb"}
 # As in a big and busy shard, whose full sync takes minutes. A delay of more than 600 s would be a hold.
 SLOW_SYNCS = {"repl-diskless-sync": "yes", "repl-diskless-sync-delay": "500", "repl-backlog-size": "16kb"}
-QUEUE_LENGTH = 300
+QUEUE_LENGTH = 100
+QUICK_CLIENTS = "tests.servers.drivers.quick_clients"
 # The options of the documented check. Without --wait, it also sees states that are over in a moment.
 CRON = shlex.split(blocks(PAGES["monitor"], "sh")[1])[3:]
 GLANCE = ["--check", "--timeout", "20"]
@@ -64,10 +65,10 @@ def test_the_check_raises_no_false_alarm_in_an_ordinary_week(
         for step in steps:
             with week.monitor.step(step.__name__):
                 step(week)
-        wrong_jobs = week.wrong_jobs()
+        assert week.wrong_jobs() == []
 
-    assert not wrong_jobs
-    assert not week.monitor.wrong_lines(), "\n".join(["", *week.monitor.wrong_lines()])
+    if wrong_lines := week.monitor.wrong_lines():
+        pytest.fail("\n".join(wrong_lines), pytrace=False)
 
 
 def restart_a_replica(week: Week) -> None:
@@ -95,7 +96,7 @@ def save(week: Week) -> None:
     """All nodes save, or rewrite their AOF."""
     command = ["BGREWRITEAOF"] if week.persistence == "aof" else ["BGSAVE", "SCHEDULE"]
     week.wait_saved()
-    week.configure_all({"rdb-key-save-delay": "5000"})  # microseconds, so that a save takes about a second
+    week.configure_all({"rdb-key-save-delay": "10000"})  # microseconds, so that a save takes about a second
     for index in week.members:
         week.nodes.ok(index, *command)
     week.monitor.check(GLANCE)
@@ -159,7 +160,7 @@ def roll(week: Week) -> None:
 
     week.unit.restart = restart
     with week.unit.working():
-        run("roll", week.file, *week.unit.command, timeout=400)
+        run("roll", week.file, *week.unit.command, timeout=400, module=QUICK_CLIENTS)
 
 
 def add_a_shard(week: Week) -> None:
@@ -206,7 +207,7 @@ class Week:
         self.monitor.wait_for_running_checks()
 
     def rebalance(self, *stop_command: str) -> None:
-        run("up", self.file, "--rebalance", *stop_command)
+        run("up", self.file, "--rebalance", *stop_command, module=QUICK_CLIENTS)
 
     def shard(self, number: int) -> tuple[int, int]:
         """Return the primary and the replica of a shard, counted in the order of their slots."""
@@ -287,7 +288,7 @@ class Application(ExactClient):
 
     def change_key(self, ended: threading.Event) -> None:
         """Queue a job, finish the oldest, and cache a result. The model wants strings to end in 0."""
-        number, payload = self.jobs, f"{self.jobs:0300}"
+        number, payload = self.jobs, f"{self.jobs:01000}"
         queued, finished = f"job:{number}0", f"job:{number - QUEUE_LENGTH}0"
         self._send(ended, "SET", queued, payload)
         self.keys[queued] = Entry(payload)
@@ -301,10 +302,10 @@ class Application(ExactClient):
 class Check:
     """One run of the check. `expected` is the level that it must have, if the step knows that."""
 
-    step: str
     expected: str | None
     began: float
     ended: float = inf
+    step: str = ""  # at its end, because it reports its last look
     line: str = ""
     during_run: bool = False
 
@@ -328,7 +329,7 @@ class Monitor:
         try:
             with (
                 repeating(lambda: self.check(CRON), pause=lambda: 1.0),
-                repeating(lambda: self.check(GLANCE), pause=lambda: 0.1),
+                repeating(lambda: self.check(GLANCE), pause=lambda: 0.2),
             ):
                 yield
         finally:
@@ -337,9 +338,10 @@ class Monitor:
     @contextmanager
     def step(self, name: str) -> Iterator[None]:
         """Name the checks during the block. After it, the documented check must be OK."""
-        self._step = name
+        self._step, began = name, time.monotonic()
         yield
         self.expect("OK", CRON)
+        print(f"{name} took {time.monotonic() - began:.0f} s")
 
     @contextmanager
     def outage(self) -> Iterator[None]:
@@ -358,7 +360,7 @@ class Monitor:
         )
 
     def check(self, options: Sequence[str], expected: str | None = None) -> Check:
-        check = Check(self._step, expected, began=time.monotonic())
+        check = Check(expected, began=time.monotonic())
         self._checks.append(check)
         try:
             runs_before = self._active_runs()
@@ -366,7 +368,7 @@ class Monitor:
             check.during_run = bool(runs_before & self._active_runs())
             check.line = outcome.out.strip()
         finally:
-            check.ended = time.monotonic()
+            check.step, check.ended = self._step, time.monotonic()
         assert check.level == ("OK", "WARNING", "CRITICAL", "UNKNOWN")[outcome.exit], outcome
         return check
 
