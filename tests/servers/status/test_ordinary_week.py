@@ -42,7 +42,7 @@ NODE_TIMEOUT = "5000"
 QUICK_SYNCS = {"repl-diskless-sync": "yes", "repl-diskless-sync-delay": "0", "repl-backlog-size": "10mb"}
 # As in a big and busy shard, whose full sync takes minutes. A delay of more than 600 s would be a hold.
 SLOW_SYNCS = {"repl-diskless-sync": "yes", "repl-diskless-sync-delay": "500", "repl-backlog-size": "16kb"}
-QUEUE_LENGTH = 100
+QUEUE_LENGTH, CACHE_SECONDS = 100, 1
 QUICK_CLIENTS = "tests.servers.drivers.quick_clients"
 # The options of the documented check. Without --wait, it also sees states that are over in a moment.
 CRON = shlex.split(blocks(PAGES["monitor"], "sh")[1])[3:]
@@ -65,10 +65,10 @@ def test_the_check_raises_no_false_alarm_in_an_ordinary_week(
         for step in steps:
             with week.monitor.step(step.__name__):
                 step(week)
-        assert week.wrong_jobs() == []
+        wrong_jobs = week.wrong_jobs()
 
-    if wrong_lines := week.monitor.wrong_lines():
-        pytest.fail("\n".join(wrong_lines), pytrace=False)
+    if wrong := wrong_jobs[:3] + week.monitor.wrong_lines():
+        pytest.fail("\n".join(wrong), pytrace=False)
 
 
 def restart_a_replica(week: Week) -> None:
@@ -84,7 +84,7 @@ def reboot_a_replica(week: Week) -> None:
     week.configure(primary, SLOW_SYNCS)
     week.nodes.shut_down(replica)
     week.monitor.expect("WARNING")
-    week.finish_all_queued_jobs()
+    week.wait_for_new_keys()
     week.start(replica)
     week.nodes.until(lambda: week.has_waiting_replica(primary), "the replica waits for a full sync")
     week.monitor.expect("WARNING", CRON)
@@ -96,7 +96,7 @@ def save(week: Week) -> None:
     """All nodes save, or rewrite their AOF."""
     command = ["BGREWRITEAOF"] if week.persistence == "aof" else ["BGSAVE", "SCHEDULE"]
     week.wait_saved()
-    week.configure_all({"rdb-key-save-delay": "10000"})  # microseconds, so that a save takes about a second
+    week.configure_all({"rdb-key-save-delay": "20000"})  # microseconds, so that a save takes about a second
     for index in week.members:
         week.nodes.ok(index, *command)
     week.monitor.check(GLANCE)
@@ -144,7 +144,7 @@ def reboot_a_primary(week: Week) -> None:
         week.nodes.until(lambda: week.is_primary(replica), "the replica is elected", 90)
         week.wait_serving([index for index in week.members if index != primary])
     week.monitor.expect("WARNING")
-    week.finish_all_queued_jobs()
+    week.wait_for_new_keys()
     week.start(primary)
     week.watch_sync(replica, primary)
     week.rebalance()
@@ -247,7 +247,7 @@ class Week:
         self.nodes.until(is_connected, "the replica has connected")
         if self.has_waiting_replica(primary):
             self.monitor.expect("WARNING")
-            self.finish_all_queued_jobs()
+            self.wait_for_new_keys()
             self.monitor.expect("WARNING")
         self.configure(primary, QUICK_SYNCS)
         self.wait_ready()
@@ -268,9 +268,12 @@ class Week:
 
         self.nodes.until(lambda: not any(map(is_saving, self.members)), "all saves have ended", 60)
 
-    def finish_all_queued_jobs(self) -> None:
-        last = self.application.jobs + QUEUE_LENGTH
-        self.nodes.until(lambda: self.application.jobs > last, "the queue has turned over", 120)
+    def wait_for_new_keys(self) -> None:
+        """Wait until all queued jobs are finished, and all cached results have expired."""
+        last, expiry = self.application.jobs + QUEUE_LENGTH, time.monotonic() + CACHE_SECONDS
+        self.nodes.until(
+            lambda: self.application.jobs > last and time.monotonic() > expiry, "all keys are new", 120
+        )
 
     def wrong_jobs(self) -> list[str]:
         """Return the jobs that are missing, changed or back, on any primary or replica."""
@@ -294,7 +297,7 @@ class Application(ExactClient):
         self.keys[queued] = Entry(payload)
         self._send(ended, "DEL", finished)
         self.keys.pop(finished, None)
-        self._send(ended, "SET", f"cache:{number % 600}0", payload, "PX", self._random.choice((500, 5000)))
+        self._send(ended, "SET", f"cache:{number}0", payload, "EX", CACHE_SECONDS)
         self.jobs += 1
 
 
