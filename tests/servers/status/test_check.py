@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import subprocess
 import sys
@@ -9,8 +10,10 @@ import sys
 import pytest
 
 import clusterboot
+from clusterboot.core.control.lock import cluster_lock
 from tests.clients.load import Data
 from tests.docs.pages import PAGES, blocks
+from tests.harness.asking import asking
 from tests.harness.cli import environment, program
 from tests.harness.servers import free_ports
 from tests.servers.pool import run
@@ -107,8 +110,50 @@ def test_a_primary_that_restarted_empty_is_critical_before_and_after_its_replica
     nodes.until(
         lambda: nodes.why_not_ready() is None and nodes.call(3, "DBSIZE") == 0, "the replica is empty"
     )
+    nodes.configure({"save": "3600 1"})  # a cache without persistence would get only a warning
     monitor.assert_reports(2, f"CRITICAL: keys at risk; {nodes.addresses[0]} restarted", "shard-emptied")
     assert run("status", monitor.file, "-q").err == ""
+
+
+@pytest.mark.about("clusterboot")
+def test_two_primaries_are_ok_until_work_is_planned_or_a_replica_dies(start, server_kind):
+    nodes = start(4, kind=server_kind)
+    file = nodes.file(replicas=1)
+    nodes.ready_up(file)
+    assert run("status", file, "--check").out == "OK: all slots served\n"
+    assert run("status", file, "--strict", "-o", "json", exit=6).codes("warnings") == ["few-primaries"]
+
+    def check_beside_the_run():
+        running = "WARNING: all slots served, a 'roll' or 'up --rebalance' is running; "
+        assert run("status", file, "--check", exit=1).out.startswith(running)
+        nodes.servers.kill(3)
+        assert run("status", file, "--check", exit=1).out.startswith(f"{running}{nodes.addresses[3]} cannot")
+
+    async def hold_lock():
+        async with asking(nodes.addresses) as (fleet, views), cluster_lock(fleet, views):
+            await asyncio.to_thread(check_beside_the_run)
+
+    asyncio.run(hold_lock())
+    nodes.until(lambda: "running" not in run("status", file, "--check", exit=1).out, "the run has ended")
+
+
+@pytest.mark.about("growing")
+def test_the_check_warns_before_a_primary_is_full_unless_it_evicts(start, server_kind):
+    node = start(1, kind=server_kind, slowlog=False)
+    file = node.file()
+    node.ready_up(file)
+    node.ok(0, "SETRANGE", "big", 30_000_000, "x")
+    used = int(node.info(0, "memory")["used_memory"])
+    node.configure({"maxmemory": str(used * 100 // 95), "maxmemory-policy": "volatile-lru"})
+    assert "[memory-low]" in run("status", file, "--check", exit=1).out
+    node.ok(0, "EXPIRE", "big", 3600)
+    run("status", file, "--check")
+
+    node.configure({"maxmemory-policy": "noeviction", "maxmemory": str(used // 2)})
+    assert "[writes-refused]" in run("status", file, "--check", exit=2).out
+    assert run("status", file, exit=4).out.count("  no writes\n") == 1, "its row"
+    node.configure({"maxmemory": str(used * 2)})  # as both hints say
+    run("status", file, "--check")
 
 
 @pytest.mark.about("clusterboot")

@@ -1,0 +1,142 @@
+"""After a restart, the check tells lost keys from keys that clients have deleted, or never wrote."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.harness.ready import wait_ready
+from tests.harness.resp import Connection
+from tests.harness.servers import AOF, RDB
+from tests.servers.pool import problems, run
+
+# No election starts with this timeout, however long a check takes.
+NO_ELECTION = 300_000
+# A full sync waits as long as the test needs. A delay of more than 600 s would be a hold.
+SLOW_SYNCS = {"repl-diskless-sync": "yes", "repl-diskless-sync-delay": "500"}
+# A hash tag in each third of the slots.
+TAGS = ("{b}", "{c}", "{a}")
+
+
+def send(nodes, index, commands):
+    with Connection(nodes.addresses[index]) as connection:
+        return connection.call_all([command.split() for command in commands])
+
+
+def write(nodes, index, numbers, value="old", tag=""):
+    assert set(send(nodes, index, [f"SET {tag}key:{number} {value}" for number in numbers])) == {"OK"}
+
+
+def wait_serving(nodes, index):
+    nodes.until(lambda: "cluster_state:ok" in nodes.ok(index, "CLUSTER", "INFO"), "it serves")
+
+
+def check(file):
+    """Return the level of the check, and its problem codes. A busy machine may make any node slow."""
+    document = run("status", file, "--check", "-o", "json", exit=None).json()
+    codes = [problem["code"] for problem in document["reasons"] + document["warnings"]]
+    return document["health"], [code for code in codes if code not in ("few-primaries", "node-slow")]
+
+
+@pytest.mark.about("forming")
+def test_a_replica_with_finished_jobs_is_critical_only_after_a_flush(start, server_kind):
+    nodes = start(2, kind=server_kind, node_timeout=NO_ELECTION, extra=AOF)
+    file = nodes.file(replicas=1)
+    nodes.ready_up(file)
+    write(nodes, 0, range(200))
+    nodes.wait_replicated(0)
+    nodes.shut_down(1)
+    send(nodes, 0, [f"DEL key:{number}" for number in range(200)])
+    for setting, value in SLOW_SYNCS.items():
+        nodes.ok(0, "CONFIG", "SET", setting, value)
+    nodes.until(lambda: int(nodes.info(0, "server")["uptime_in_seconds"]) > 2, "the primary is the older one")
+    nodes.servers.restart(1)
+    nodes.until(lambda: "wait_bgsave" in nodes.ok(0, "INFO", "replication"), "the replica waits")
+    wait_serving(nodes, 1)
+    assert nodes.ok(1, "DBSIZE") == 200
+
+    assert check(file) == ("warning", ["replica-waits"]), "the queue is empty"
+    write(nodes, 0, range(200, 400))
+    assert check(file) == ("warning", ["replica-waits"]), "it has other jobs"
+    run("up", file, "--dry-run")
+    assert run("status", file, exit=4).out.count("not in sync\n") == 1, "its row"
+
+    nodes.ok(0, "FLUSHALL")
+    write(nodes, 0, range(200, 400))
+    assert check(file)[0] == "critical"
+
+
+@pytest.mark.about("forming")
+def test_a_replica_whose_link_broke_long_before_a_clean_restart_is_not_promoted(start, server_kind):
+    nodes = start(2, kind=server_kind, node_timeout=NO_ELECTION, extra=(*RDB, "--repl-backlog-ttl", "1"))
+    file = nodes.file(replicas=1)
+    nodes.ready_up(file)
+    write(nodes, 0, range(100))
+    nodes.wait_replicated(0)
+    nodes.ok(1, "CONFIG", "SET", "masterauth", "wrong")
+    nodes.ok(1, "CLIENT", "KILL", "TYPE", "master")
+
+    def has_lost_its_history():
+        link_down = int(nodes.info(1, "replication").get("master_link_down_since_seconds", "0"))
+        return link_down > 2 and nodes.info(0, "replication")["repl_backlog_active"] == "0"
+
+    nodes.until(has_lost_its_history, "the primary has dropped its backlog")
+    write(nodes, 0, range(200), "new")
+    assert check(file)[0] == "warning", "the primary never stopped"
+
+    nodes.shut_down(0)
+    nodes.servers.restart(0)
+    wait_serving(nodes, 0)
+    nodes.configure(SLOW_SYNCS | {"repl-diskless-sync-delay": "3600"})
+    status = run("status", file, "-o", "json", exit=None)
+    [problem] = problems(status, "reasons", "replica-newer")
+    assert "may just be outdated" in problem["message"]
+    assert "TAKEOVER" not in status.out
+
+    # As `explain` says for an outdated replica.
+    nodes.ok(1, "CONFIG", "SET", "masterauth", "")
+    nodes.configure({"repl-diskless-sync-delay": "0"})
+    wait_ready(nodes.addresses)
+    assert send(nodes, 1, ["READONLY", "GET key:0", "DBSIZE"]) == ["OK", "new", 200]
+
+
+@pytest.mark.about("moving")
+def test_a_fall_back_to_an_old_rdb_file_is_a_warning_and_a_clean_restart_is_not(start, server_kind):
+    extra = (*RDB, "--repl-diskless-sync-delay", "0")
+    nodes = start(6, kind=server_kind, node_timeout=NO_ELECTION, extra=extra)
+    file = nodes.file(replicas=1)
+    nodes.ready_up(file)
+    for primary, count in enumerate((100, 1000, 1000)):
+        write(nodes, primary, range(count), tag=TAGS[primary])
+
+    def restart_first_primary():
+        nodes.until(lambda: int(nodes.info(3, "server")["uptime_in_seconds"]) > 2, "its replica is older")
+        nodes.servers.restart(0)
+        nodes.until(lambda: "state=online" in nodes.ok(0, "INFO", "replication"), "its replica has synced")
+        wait_ready(nodes.addresses)
+
+    nodes.wait_replicated(0)
+    nodes.shut_down(0)
+    restart_first_primary()
+    assert check(file)[1] == [], "this shard has always been the smallest"
+
+    write(nodes, 0, range(1000), tag=TAGS[0])
+    nodes.wait_replicated(0)
+    restart_first_primary()
+    assert nodes.ok(3, "DBSIZE") == 100
+    assert check(file) == ("warning", ["shard-rolled-back"])
+
+
+@pytest.mark.about("growing")
+def test_an_empty_restart_is_no_loss_among_empty_shards_and_only_a_warning_for_a_cache(start, server_kind):
+    nodes = start(3, kind=server_kind, node_timeout=NO_ELECTION)
+    file = nodes.file()
+    nodes.ready_up(file)
+    write(nodes, 2, range(100), tag=TAGS[2])
+    nodes.servers.restart(0)
+    wait_ready(nodes.addresses)
+    assert check(file)[1] == []
+
+    write(nodes, 1, range(100), tag=TAGS[1])
+    assert check(file) == ("warning", ["shard-emptied"])
+    nodes.configure({"save": "3600 1"})
+    assert check(file) == ("critical", ["shard-emptied"])
