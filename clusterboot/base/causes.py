@@ -14,7 +14,7 @@ class Cause(Flag):
     UNRESOLVED = auto()
     TIMED_OUT = auto()
     NO_ROUTE = auto()
-    # The node accepts connections but never replies, like a suspended or hung process.
+    # The node has accepted a connection but does not reply on it, like a suspended or hung process.
     SILENT = auto()
     NO_TLS = auto()
     TOO_MANY_CLIENTS = auto()

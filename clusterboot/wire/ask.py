@@ -74,6 +74,9 @@ class Asker(Protocol):
     def ip(self, name: str) -> str:
         """Return the numeric address at which the node answered."""
 
+    def timeout_problem(self, name: str, seconds: float) -> Problem:
+        """Return the problem for a node whose queries the caller has canceled after `seconds`."""
+
     def use_address(self, name: str, ip: str) -> None:
         """Close the connection to a node that has answered, and try `ip` first among its host's addresses."""
 

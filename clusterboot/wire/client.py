@@ -28,7 +28,7 @@ from clusterboot.wire.connection import Connection, exchange
 from clusterboot.wire.open_files import raise_nofile_limit
 from clusterboot.wire.pauses import timeout_without_pauses
 from clusterboot.wire.raw import RawConnection
-from clusterboot.wire.replies import Command, Login, Rejected, Reply, hide_secrets
+from clusterboot.wire.replies import Command, Login, Rejected, Reply, hide_secrets, slow_reply_problem
 from clusterboot.wire.resolve import probe_port, resolve
 from clusterboot.wire.tls import read_certificate, tls_context
 from clusterboot.wire.traffic import OnExchange, Recorder
@@ -55,6 +55,7 @@ class _Link:
         self.node = node
         self.lock = asyncio.Lock()
         self.connection: Connection | None = None
+        self.attempt: Connection | None = None  # the last attempt to connect, even if it was dropped
         self.ip = ""  # a numeric address or a Unix socket's path; empty until the first attempt to connect
         self.password = ""  # empty if the node has no password
         self.answered = False  # whether the node has ever replied
@@ -64,6 +65,11 @@ class _Link:
     @property
     def connected(self) -> bool:
         return self.connection is not None and not self.connection.closed
+
+    @property
+    def reached(self) -> bool:
+        """Whether the node's host accepted the last attempt to connect."""
+        return self.attempt is not None and (self.attempt.accepted or self.attempt.handshake_begun)
 
     def sibling(self) -> _Link:
         """Return another link to the same server."""
@@ -165,6 +171,13 @@ class Fleet:
         attempt, it is "".
         """
         return self._links[name].ip
+
+    def timeout_problem(self, name: str, seconds: float) -> Problem:
+        """Return the problem for a node whose queries the caller has canceled after `seconds`."""
+        link = self._links[name]
+        if link.reached:
+            return slow_reply_problem(name)
+        return failures.connect_timeout_problem(link.node, link.ip, seconds)
 
     def use_address(self, name: str, ip: str) -> None:
         """Close the connection to a node that has answered, and try `ip` first among its host's addresses."""
@@ -276,8 +289,11 @@ class Fleet:
             if not sent:
                 await _drop_if_closed(link)
             connection = link.connection
+            # An open connection does not show that the host is still up, because a dead host closes nothing.
+            explain_timeout = failures.stopped_answering_problem
             if connection is None:
                 connection = await self._connect(link, recorder)
+                explain_timeout = failures.no_reply_problem
             timeout = self._cap_timeout(timeout, link)
             # Record the time before the exchange, not after it. While this process is still reading thousands
             # of replies, the server may already close the connection as idle (see its `timeout` setting).
@@ -305,7 +321,7 @@ class Fleet:
                         sent=sent,
                     )
             except TimeoutError as timed_out:
-                raise NodeFailed(failures.no_reply_problem(link.node, timeout)) from timed_out
+                raise NodeFailed(explain_timeout(link.node, timeout)) from timed_out
             link.answered = True
             return replies
 
@@ -345,6 +361,7 @@ class Fleet:
         the hostname may belong to other servers.
         """
         node = link.node
+        link.attempt = None
         username, password = self._credential(node)
         link.password = password or ""
         if recorder is not None:
@@ -369,6 +386,7 @@ class Fleet:
                 # Pass no recorder here. The caller logs a failure only if all addresses have failed.
                 async with self._drop_on_failure(link):
                     link.connection = connection
+                    link.attempt = connection
                     await self._open(
                         connection, link, attempt_seconds=attempt_seconds, total_seconds=total_seconds
                     )

@@ -257,6 +257,13 @@ def no_reply_problem(node: Node, seconds: float) -> Problem:
     return _problem("not-answering", text, node, hint)
 
 
+def stopped_answering_problem(node: Node, seconds: float) -> Problem:
+    """Return the problem for a node that did not answer within `seconds` on a connection made earlier."""
+    hint = _with_timeout_hint("check whether its process or host is stopped, overloaded or cut off", seconds)
+    text = f"answered earlier, but then did not answer within {_format_seconds(seconds)}."
+    return _problem("not-answering", text, node, hint)
+
+
 def tls_timeout_problem(node: Node, ip: str) -> Problem:
     """Return the problem for a node that accepts connections but does not answer the TLS handshake."""
     hint = (

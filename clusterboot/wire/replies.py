@@ -364,7 +364,7 @@ def too_long_problem(node: str, command: str, size: str) -> Problem:
 
 def slow_reply_problem(node: str) -> Problem:
     """Return the problem for a node that was reached but had not answered every query by the deadline."""
-    message = f"{node} accepts connections but did not answer all queries in time."
+    message = f"{node} did not answer all queries in time."
     hint = "check the load on the process and its host, or allow more time with --timeout"
     return node_problem("answers-slowly", message, node, hint=hint)
 

@@ -15,7 +15,7 @@ from fnmatch import fnmatch
 from typing import Any, Self
 
 from clusterboot.errors import Exit, NodeFailed, Problem
-from clusterboot.wire.replies import Command, Rejected, Reply, with_command
+from clusterboot.wire.replies import Command, Rejected, Reply, slow_reply_problem, with_command
 from tests.harness.servers import changes
 
 DEFAULT_SETTINGS = {
@@ -97,6 +97,10 @@ class ScriptedFleet:
     def ip(self, name: str) -> str:
         """Return the address of a node."""
         return self.nodes[name].ip
+
+    def timeout_problem(self, name: str, seconds: float) -> Problem:
+        """Return the problem for a node that is too slow. Connecting takes no time here."""
+        return slow_reply_problem(name)
 
     def add(self, node: object) -> None:
         """Accept another node under any name. Nothing listens at its address."""

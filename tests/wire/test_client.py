@@ -18,12 +18,13 @@ from redis.exceptions import RedisError
 
 from clusterboot.base.addresses import BUS_OFFSET
 from clusterboot.base.x509 import Certificate
+from clusterboot.core.observe.look import look_at
 from clusterboot.errors import Exit, Kind, NodeFailed
 from clusterboot.topology import Announce, Auth, Credential, Node, RetireEntry, Secret, Tls, Topology
 from clusterboot.wire import resolve
-from clusterboot.wire.ask import Pacing, poll_while
+from clusterboot.wire.ask import Pacing, now, poll_while
 from clusterboot.wire.client import Fleet
-from clusterboot.wire.connection import exchange
+from clusterboot.wire.connection import Connection, exchange
 from clusterboot.wire.failures import explain_failure, login_problem, wrong_name_problem
 from clusterboot.wire.open_files import raise_nofile_limit
 from clusterboot.wire.replies import FilteredCommand, Login, Rejected, Reply
@@ -444,3 +445,35 @@ def test_a_certificate_with_the_wrong_name_shows_its_names(certificate, ending, 
     problem = wrong_name_problem(node("a", host="10.0.0.1"), Tls(), certificate)
     assert problem.message == f"a presents a certificate that is not valid for 10.0.0.1{ending}"
     assert problem.hint == hint
+
+
+@pytest.mark.parametrize(("accepts", "code"), [(False, "connect-timeout"), (True, "answers-slowly")])
+def test_a_node_that_misses_the_end_of_a_look_counts_as_running_only_if_it_has_accepted_a_connection(
+    accepts: bool, code: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The end of the look comes before the connection's own time limit."""
+
+    async def hang(connection: Connection) -> None:
+        connection.accepted = accepts
+        await asyncio.Event().wait()
+
+    async def look() -> Any:
+        fleet = Fleet(Topology(nodes=(at(1),)), lambda node: (None, None))
+        return await look_at(fleet, ["a"], until=now() + 1)
+
+    monkeypatch.setattr(Connection, "_connect", hang)
+    assert virtual_clock.run(look()).away["a"].code == code
+
+
+def test_silence_on_an_old_connection_does_not_show_that_a_node_accepts_connections() -> None:
+    """A host that loses power closes no connection."""
+
+    async def ask_twice(fleet: Fleet) -> None:
+        await fleet.ask("a", PING)
+        await fleet.ask("a", ("DBSIZE",), timeout=0.2)
+
+    with Fake({PING: b"+PONG\r\n", ("DBSIZE",): b""}) as fake, pytest.raises(NodeFailed) as failed:
+        use(ask_twice, at(fake.port))
+    [problem] = failed.value.problems
+    assert problem.message == "a answered earlier, but then did not answer within 0.2 s."
+    assert "host" in str(problem.hint)

@@ -209,7 +209,7 @@ def test_nodes_that_answer_late_not_at_all_or_while_they_load() -> None:
     problems = slow_reply_problem("a"), went_silent_problem("a"), loading_problem("a")
     assert [problem.code for problem in problems] == ["answers-slowly", "not-answering", "loading"]
     assert {(problem.node, problem.exit) for problem in problems} == {("a", Exit.NODE)}
-    assert slow_reply_problem("a").message == "a accepts connections but did not answer all queries in time."
+    assert slow_reply_problem("a").message == "a did not answer all queries in time."
     assert (
         went_silent_problem("a").message
         == "a answered earlier in this run but had stopped answering by the end."

@@ -23,7 +23,7 @@ from clusterboot.core.safety import rescue
 from clusterboot.errors import Lasting, NodeFailed, Problem
 from clusterboot.events import Note, Reporter
 from clusterboot.wire.ask import CLUSTER_NODES, FIRST_QUERIES, Asker, ask_all, now
-from clusterboot.wire.replies import Rejected, permission_problem, slow_reply_problem
+from clusterboot.wire.replies import Rejected, permission_problem
 
 # Max CLUSTER NODES replies in flight. This limits memory use: a reply of 1,000 lines is 110 kB.
 MAX_FULL_REPLIES = 32
@@ -195,7 +195,7 @@ async def _look_once(fleet: Asker, names: Iterable[str], until: float | None) ->
             seconds[name] = now() - start
             return surveyed
         except TimeoutError as timed_out:
-            raise NodeFailed(slow_reply_problem(name)) from timed_out
+            raise NodeFailed(fleet.timeout_problem(name, now() - start)) from timed_out
         except NodeFailed as error:
             if error.problems[0].cause is not Cause.NO_PERMISSION:
                 raise
