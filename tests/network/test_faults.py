@@ -79,3 +79,17 @@ def test_a_silent_name_server_does_not_delay_the_end_of_a_run(tmp_path: Path) ->
     assert ended.returncode == 5, ended
     for name in ("a", "b"):
         assert f"the name server lookup for {name}.example.test timed out." in ended.stderr, ended
+
+
+def test_the_advice_for_a_primary_whose_host_has_just_died_starts_with_its_replica() -> None:
+    with Hosts(need("redis70"), 6) as hosts:
+        file = hosts.file(replicas=1)
+        hosts.clusterboot("up", file)
+        for index in range(6):  # so that no node notices the death during this test
+            hosts.call(index, "CONFIG", "SET", "cluster-node-timeout", "600000")
+        for out in (False, True):
+            hosts.drop(0, "meta l4proto tcp", out=out)
+        hosts.kill(0)
+        [reason] = hosts.clusterboot("status", file, "-o", "json", exit=5).json()["reasons"]
+        assert (reason["code"], reason["node"]) == ("connect-timeout", "a")
+        assert reason["hint"].startswith("if it is down, its replica d should take over within about ")

@@ -131,6 +131,22 @@ def has_majority(views: Views, gone: int) -> bool:
     return len(_voter_ids(views)) > gone  # to be more than half of all, they must outnumber the rest
 
 
+def has_majority_without(views: Views, silent_ids: Collection[str]) -> bool:
+    """Return whether the primaries have a majority even if the nodes with `silent_ids` are all dead.
+
+    If a host dies, its connections stay open, so its peers list it as healthy for up to cluster-node-timeout.
+    """
+    voters = _voter_ids(views)
+    silent_voters = voters.intersection(silent_ids)
+    lost = {primary.id for primary in find_lost_primaries(views)}
+    return len(voters - silent_voters) > len(lost | silent_voters)
+
+
+def failover_seconds(replica: View) -> float:
+    """Return about how long the cluster needs at most to detect a primary's death and elect `replica`."""
+    return 2 * replica.node_timeout + 2
+
+
 def _voter_ids(views: Views) -> set[str]:
     """Return the IDs of the primaries with slots that either answer or are seen by a member."""
     seen = set()

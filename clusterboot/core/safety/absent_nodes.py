@@ -10,7 +10,7 @@ After any other failover, the former primary starts last, and only once its data
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 
 from clusterboot.base.causes import Cause
 from clusterboot.base.command_lines import REBALANCE, RERUN_STATUS, STATUS
@@ -19,8 +19,9 @@ from clusterboot.core.nodes.away import AwayNode
 from clusterboot.core.nodes.failovers import last_copy_reason
 from clusterboot.core.nodes.lost_primaries import (
     LostPrimary,
+    failover_seconds,
     find_lost_primaries,
-    has_majority,
+    has_majority_without,
     is_electable,
     is_lost_to_all,
     link_down_seconds,
@@ -64,6 +65,12 @@ def with_start_advice(
     for name, problem in away.items():
         lines = views.lines_about(ids[name]).values()
         nodes.append(AwayNode(name, problem, id=ids[name], lines=lines))
+    maybe_dead = [node.id for node in nodes if node.problem.cause in Cause.MAYBE_DEAD]
+    can_elect = has_majority_without(views, maybe_dead)
+    if can_elect:
+        with_outlook = dict(_failover_outlooks(nodes, views))
+        others = {name: problem for name, problem in away.items() if name not in with_outlook}
+        away = with_outlook | others
     # A standalone server is running, but counts as stopped, because it has to be restarted in cluster mode.
     stopped = [node for node in nodes if node.maybe_stopped or node.standalone]
     if not stopped:
@@ -75,7 +82,7 @@ def with_start_advice(
         advised = {node.name: node.advised(start_remedy) for node in down}
         return dict(away) | advised
     ordinary = ordinary_remedies(nodes, views, has_retire=has_retire)
-    remedies = ordinary or _recovery_remedies(stopped, views, has_retire=has_retire)
+    remedies = ordinary or _recovery_remedies(stopped, views, has_retire=has_retire, can_elect=can_elect)
     by_name = {node.name: node for node in stopped}
     problems: dict[str, Problem] = {}
     for name, remedy in remedies.items():
@@ -87,14 +94,43 @@ def with_start_advice(
     return problems | unadvised
 
 
-def _recovery_remedies(stopped: Sequence[AwayNode], views: Views, *, has_retire: bool) -> dict[str, Remedy]:
-    """Return the remedy for each node, beginning with the nodes that must come back first."""
+def _failover_outlooks(nodes: Sequence[AwayNode], views: Views) -> Iterator[tuple[str, Problem]]:
+    """Yield the name and problem of each primary that may have just died and has an electable replica.
+
+    Until its peers notice, a dead host looks the same as a host that only this machine cannot reach. So the
+    hint covers both cases.
+    """
+    no_contact = Cause.TIMED_OUT | Cause.NO_ROUTE | Cause.UNRESOLVED
+    for node in nodes:
+        is_unnoticed = node.problem.cause in no_contact and not node.maybe_stopped
+        if not is_unnoticed or not node.unserved_slots(views):
+            continue
+        replicas = [view for view in views.values() if view.me.primary_id == node.id]
+        electable = [view for view in replicas if is_electable(view, views)]
+        if not electable:
+            continue
+        any_replica = " or ".join(view.name for view in electable)
+        how_long = duration(failover_seconds(electable[0]))
+        hint = (
+            f"if it is down, its replica {any_replica} should take over within about {how_long}. "
+            f"Do not start any server yet. Wait, then {RERUN_STATUS}. If nothing changes, {node.problem.hint}"
+        )
+        yield node.name, node.advised({"hint": hint})
+
+
+def _recovery_remedies(
+    stopped: Sequence[AwayNode], views: Views, *, has_retire: bool, can_elect: bool
+) -> dict[str, Remedy]:
+    """Return the remedy for each node, beginning with the nodes that must come back first.
+
+    `can_elect` means that enough primaries are left to elect a replica.
+    """
     former = [node for node in stopped if node.was_replaced(views) and not node.standalone]
     copy_reason = None
     if former:
         copy_reason = last_copy_reason([node.id for node in former], views)
     due_now = _first_to_come_back(stopped, former=former)
-    remedy = _next_remedy(due_now, stopped=stopped, views=views)
+    remedy = _next_remedy(due_now, stopped=stopped, views=views, can_elect=can_elect)
     if remedy is None:  # only former primaries are due, and no other step has to precede theirs
         remedy = _former_primary_remedy(due_now, copy_reason, views, has_retire=has_retire)
     remedies = {node.name: remedy for node in due_now}
@@ -184,7 +220,9 @@ def _likely_successor(primary: LostPrimary, views: Views) -> View | None:
     return replica
 
 
-def _next_remedy(nodes: Sequence[AwayNode], stopped: Sequence[AwayNode], views: Views) -> Remedy | None:
+def _next_remedy(
+    nodes: Sequence[AwayNode], stopped: Sequence[AwayNode], views: Views, *, can_elect: bool
+) -> Remedy | None:
     """Return what to do about `nodes`, which must come back before the rest of the `stopped` nodes.
 
     Returns None if `nodes` are former primaries and no other step has to come before theirs.
@@ -192,7 +230,7 @@ def _next_remedy(nodes: Sequence[AwayNode], stopped: Sequence[AwayNode], views: 
     # No hold is needed if all stopped nodes are replicas whose primaries have kept running.
     if all(node.is_outdated(views) and node.maybe_stopped for node in stopped):
         return _start_remedy(nodes, views, held=False)
-    if wait_remedy := _await_failover_remedy(nodes, views):
+    if can_elect and (wait_remedy := _await_failover_remedy(nodes, views)):
         return wait_remedy
     all_former = all(node.was_replaced(views) and not node.standalone for node in nodes)
     may_skip_hold = all_former and all(node.down for node in nodes)
@@ -226,21 +264,21 @@ def _await_failover_remedy(nodes: Sequence[AwayNode], views: Views) -> Remedy | 
         if successor is None or not is_electable(successor, views):
             return None
         successors.append(successor)
-    if not lost or not has_majority(views, gone=len(lost)):
+    if not lost:
         return None
-    failover_seconds = 2 * successors[0].node_timeout + 2  # time to detect the failure and elect a replica
+    seconds = failover_seconds(successors[0])
     pairs = zip(lost, successors, strict=True)
-    if all(_is_past_waiting(primary, successor, failover_seconds, views) for primary, successor in pairs):
+    if all(_is_past_waiting(primary, successor, seconds, views) for primary, successor in pairs):
         return None
     names = join_words([view.name for view in successors])
-    how_long = f"up to {duration(failover_seconds)} for {names} to take over"
+    how_long = f"up to {duration(seconds)} for {names} to take over"
     if all(node.paused for node in nodes):
         resume = resume_step([node.name for node in nodes])
         return {"server_steps": resume, "hint": f"wait {how_long}, then {RERUN_STATUS}"}
     return {"hint": f"do not start any server yet. Wait {how_long}, then {RERUN_STATUS}"}
 
 
-def _is_past_waiting(primary: LostPrimary, successor: View, failover_seconds: float, views: Views) -> bool:
+def _is_past_waiting(primary: LostPrimary, successor: View, max_seconds: float, views: Views) -> bool:
     """Whether it is too late to advise waiting for `successor` to take over."""
     if not is_lost_to_all(views.outside_lines[primary.id].values()):
         return False
@@ -249,7 +287,7 @@ def _is_past_waiting(primary: LostPrimary, successor: View, failover_seconds: fl
     if primary.successor:
         return True
     down_seconds = link_down_seconds(successor) or 0  # None if it has not connected since it started
-    return down_seconds > failover_seconds
+    return down_seconds > max_seconds
 
 
 def _steps_if_running(nodes: Sequence[AwayNode], views: Views) -> str:

@@ -18,8 +18,10 @@ from clusterboot.core.nodes.borrowed import BARRIER, NO_FAILOVER
 from clusterboot.core.nodes.leftover_settings import stands_for_election
 from clusterboot.core.nodes.lost_primaries import (
     LostPrimary,
+    failover_seconds,
     find_lost_primaries,
     has_majority,
+    has_majority_without,
     is_electable,
     is_lost_to_all,
     link_down_seconds,
@@ -262,7 +264,9 @@ def _election_problems(
             stuck.append(primary)
     if not stuck:
         replaceable = [_name_of(primary, name_by_id) for primary in gone if primary.id in successors]
-        yield _failover_pending_problem(replaceable, list(successors.values()))
+        # Promise no election that needs the vote of a primary that may have died unnoticed.
+        if has_majority_without(views, name_by_id.keys() - alive_ids):
+            yield _failover_pending_problem(replaceable, list(successors.values()))
         return
     first_successor = successors[stuck[0].id]
     if can_elect:
@@ -349,7 +353,7 @@ def _promote_or_start_remedy(
 
 def _failover_pending_problem(gone: Sequence[str], successors: Sequence[View]) -> Problem:
     names = [successor.name for successor in successors]
-    failover_time = duration(2 * successors[0].node_timeout + 2)
+    failover_time = duration(failover_seconds(successors[0]))
     message = f"{with_verb(gone, 'is')} not responding, "
     message += f"and {join_few(names)} should take over within about {failover_time}."
     hint = f"do not start any server yet. Wait for the failover, then {RERUN_STATUS}"

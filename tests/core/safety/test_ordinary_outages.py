@@ -154,3 +154,46 @@ def test_a_lost_node_is_not_retired_by_a_run_that_would_wait_for_a_held_sync() -
     for views, command in ((living(shards("A")), REBALANCE), (held(living(shards("A"))), STATUS)):
         [problem] = unlisted_refusals(views, (), has_retire=False)
         assert (problem.retire, problem.commands) == ((IDS["A"],), (command,))
+
+
+DROPPED = node_problem("connect-timeout", "it cannot be reached.", hint="check the firewalls")
+
+
+def unnoticed(names, config=None, **info):
+    """The views right after the hosts in `names` have died. `config` and `info` are those of A."""
+    views = living(shards()).only(set("aAbBcC") - set(names))
+    replica = views["A"]
+    changed = replace(replica, config={**replica.config, **(config or {})}, info={**replica.info, **info})
+    return views.with_views({"A": changed})
+
+
+def test_the_failover_comes_first_if_no_node_has_noticed_that_the_host_of_a_primary_has_died() -> None:
+    problems = advise(unnoticed("Ba", {"cluster-node-timeout": "5000"}), "Ba", DROPPED)
+    assert list(problems) == ["a", "B"]
+    assert problems["a"].hint == (
+        "if it is down, its replica A should take over within about 12 s. Do not start any server yet. "
+        f"Wait, then run '{STATUS}' again. If nothing changes, check the firewalls"
+    )
+    assert problems["B"] == DROPPED
+
+
+NO_ELECTION = {
+    "no majority": ("ab", unnoticed("ab")),
+    "no replica": ("aA", living(shards()).only("bBcC")),
+    "a barred replica": ("a", unnoticed("a", {"cluster-replica-no-failover": "yes"})),
+    "a replica that has never synced": ("a", unnoticed("a", master_link_down_since_seconds="-1")),
+    "a replica with old data": ("a", unnoticed("a", master_link_down_since_seconds="900")),
+}
+
+
+@pytest.mark.parametrize(("names", "views"), NO_ELECTION.values(), ids=NO_ELECTION)
+def test_no_failover_is_promised_if_no_replica_can_be_elected(names, views) -> None:
+    assert advise(views, names, DROPPED) == dict.fromkeys(names, DROPPED)
+
+
+@pytest.mark.parametrize("views", [before_the_election(), living(shards("a"))], ids=["cut off", "flagged"])
+def test_a_primary_that_may_have_died_unnoticed_does_not_count_as_a_voter(views) -> None:
+    views = views.only("ABcC")
+    away, away_ids = {"a": DOWN, "b": DROPPED}, {name: IDS[name] for name in "ab"}
+    problems = [*urgent_problems(views, away_ids, away), *with_start_advice(away, away_ids, views).values()]
+    assert not [problem for problem in problems if "take over" in f"{problem.message} {problem.advice}"]
