@@ -38,6 +38,17 @@ SHUTDOWN_COMMANDS = (
     "DEBUG RESTART",
     "DEBUG CRASH-AND-RECOVER",
 )
+# A server builds its replies to these commands from hash tables, whose order differs in every process.
+_UNORDERED_PAIRS = ("CONFIG GET",)
+_UNORDERED_ITEMS = (
+    "ACL CAT",
+    "COMMAND LIST",
+    "FT._LIST",
+    "KEYS",
+    "MODULE LIST",
+    "PUBSUB CHANNELS",
+    "PUBSUB SHARDCHANNELS",
+)
 # How the reply to ROLE names each role.
 _ROLE_WORDS = {"primary": "master", "replica": "slave"}
 
@@ -91,7 +102,28 @@ async def _ask(fleet: Asker, name: str, command: Command, seconds: float) -> Rep
             hint = f"if {command_name(command)} needs more time, raise --timeout; otherwise {PROCESS_HINT}"
             raise NodeFailed(problem.with_hint(hint)) from error
         raise
+    return in_fixed_order(command, reply)
+
+
+def in_fixed_order(command: Command, reply: Reply) -> Reply:
+    """Return the reply sorted if its order has no meaning, so that equal nodes give equal replies."""
+    if not isinstance(reply, list):
+        return reply
+    if match_command(command, _UNORDERED_PAIRS):
+        pairs = [reply[start : start + 2] for start in range(0, len(reply), 2)]
+        return [item for pair in sorted(pairs, key=str) for item in pair]
+    if match_command(command, _UNORDERED_ITEMS):
+        return sorted(reply, key=str)
+    if match_command(command, ["FUNCTION LIST"]):
+        return sorted((_with_sorted_functions(library) for library in reply), key=str)
     return reply
+
+
+def _with_sorted_functions(library: Reply) -> Reply:
+    """Return an entry of FUNCTION LIST with its functions sorted. They are its only field that is a list."""
+    if not isinstance(library, list):
+        return library
+    return [sorted(field, key=str) if isinstance(field, list) else field for field in library]
 
 
 async def call(fleet: Asker, names: Sequence[str], command: Command, seconds: float) -> CallResult:

@@ -121,12 +121,24 @@ def _print_result(shell: Shell, result: CallResult, command: Sequence[str]) -> N
         if not shell.json:  # the JSON document already has the errors
             shell.fail("call", result.errors)
         return
-    if name_words == ["CONFIG", "SET"]:
-        names_and_values = command[len(name_words) :]
-        settings = names_and_values[::2]
-        temporary = any(setting.lower() in _TEMPORARY_SETTINGS for setting in settings)
-        rewrite_advice = "" if temporary else "; CONFIG REWRITE makes it permanent"
-        shell.note(f"this change lasts until a server restarts{rewrite_advice}")
+    if reminder := _restart_reminder(command):
+        shell.note(reminder)
+
+
+def _restart_reminder(command: Sequence[str]) -> str | None:
+    """Return a reminder if a restart would undo the command. It repeats no argument, which may be secret."""
+    from clusterboot.core.call import match_command
+
+    lasts = "this change lasts until a server restarts"
+    if match_command(command, ["ACL SETUSER", "ACL DELUSER"]):
+        # With an aclfile, CONFIG REWRITE succeeds but saves no user. Without one, ACL SAVE fails.
+        return f"{lasts}; to make it permanent, call ACL SAVE if there is an aclfile, or else CONFIG REWRITE"
+    if not match_command(command, ["CONFIG SET"]):
+        return None
+    settings = command[2::2]  # names and values alternate
+    if any(setting.lower() in _TEMPORARY_SETTINGS for setting in settings):
+        return lasts
+    return f"{lasts}; CONFIG REWRITE makes it permanent"
 
 
 def _check_command(command: Sequence[str]) -> None:

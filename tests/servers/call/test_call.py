@@ -40,6 +40,24 @@ def test_equal_answers_are_printed_once_and_errors_exit_with_5(nodes: Take) -> N
     assert "if WAIT needs more time, raise --timeout" in (silent.hint or "")
 
 
+@pytest.mark.about("forming")
+def test_equal_settings_are_one_answer_although_each_server_has_its_own_order(nodes: Take) -> None:
+    three = nodes(3)
+    document = run("call", three.file(), "-o", "json", "--", "CONFIG", "GET", "maxmemory*").json()
+    [answer] = document["answers"]
+    assert answer["nodes"] == three.addresses
+    assert answer["reply"][:2] == ["maxmemory", "0"]
+
+
+@pytest.mark.parametrize("change", ["SETUSER app on >hunter2", "deluser app"])
+def test_a_change_to_users_comes_with_a_reminder_to_save_it(start: Start, change: str) -> None:
+    outcome = run("call", start(1).file(), "--", "ACL", *change.split())
+    assert outcome.err == (
+        "this change lasts until a server restarts; "
+        "to make it permanent, call ACL SAVE if there is an aclfile, or else CONFIG REWRITE\n"
+    )
+
+
 def test_the_hint_for_a_busy_node_loses_no_keys() -> None:
     class Busy:
         async def ask(self, *_: object, timeout: float) -> list[Reply]:
