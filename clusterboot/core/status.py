@@ -85,7 +85,7 @@ async def status(
     while True:
         wait_left = max(0.0, wait_until - now())
         look = await look_at(fleet, topology.names, until=until, wait=wait_left, report=report)
-        result, views = await _result_of_look(topology, fleet, until, look, recorded or {})
+        result, views = await _result_of_look(topology, fleet, until, look, recorded or {}, for_clients)
         verdict = result.verdict
         progress.note_progress(verdict.links, verdict.ready_count)
         give_up_after = seconds_to_confirm_any(verdict.reasons)
@@ -112,7 +112,12 @@ async def status(
 
 
 async def _result_of_look(
-    topology: Topology, fleet: Asker, until: float, look: Look, recorded: Mapping[str, Settings]
+    topology: Topology,
+    fleet: Asker,
+    until: float,
+    look: Look,
+    recorded: Mapping[str, Settings],
+    for_clients: bool,
 ) -> tuple[StatusResult, Views]:
     """Return the result of a look after all follow-up queries, and the views of all members."""
     members, views = await find_members(fleet, topology, look.views, until=until)
@@ -165,7 +170,8 @@ async def _result_of_look(
     problems += members.leaving.warnings
     problems += memory_warnings(topology, views)
     problems += await _running_move_warnings(fleet, views)
-    problems += await _unserved_key_warnings(fleet, views)
+    if for_clients:
+        problems += await _unserved_key_warnings(fleet, views)
     problems += borrowed_setting_warnings(views)
     problems += unmarked_setting_warnings(views)
     return _result(topology, findings, problems, look.away), views
@@ -306,7 +312,8 @@ async def _unserved_key_warnings(fleet: Asker, views: Views) -> Iterable[Problem
     """
     try:
         at_risk = (view for view in views.values() if view.deletes_unowned_keys)
-        keys = await unserved_keys.count_unserved_keys(fleet, at_risk)
+        in_doubt = await unserved_keys.primaries_in_doubt(fleet, at_risk)
+        keys = await unserved_keys.count_unserved_keys(fleet, in_doubt)
         return unserved_keys.unserved_warnings(views, keys)
     except NodeFailed as error:
         return unserved_keys.unchecked_warnings(error)

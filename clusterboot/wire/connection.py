@@ -59,6 +59,7 @@ _USER_DATA_COMMANDS = {
     "CLIENT LIST",
     "CLUSTER GETSLOTMIGRATIONS",
     "CLUSTER MIGRATION",
+    "CLUSTER SLOT-STATS",  # a few hundred kB, but with more elements than other replies may have
 }
 
 

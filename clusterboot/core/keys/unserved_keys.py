@@ -17,19 +17,21 @@ from clusterboot.base.slots import ALL_SLOTS
 from clusterboot.base.wording import count_of
 from clusterboot.core.keys import node_keys
 from clusterboot.core.nodes.memory import memory_and_limit
-from clusterboot.core.nodes.parsing import parse_fields, parse_info
+from clusterboot.core.nodes.parsing import parse_fields, parse_info, parse_slot_stats
 from clusterboot.core.nodes.views import View, Views, to_int
 from clusterboot.core.plan.steps import AddSlots, Step
 from clusterboot.core.safety.held_syncs import OLD_KEYS_CAUTION
 from clusterboot.errors import Kind, NodeFailed, Problem, refusal, warning
 from clusterboot.wire.ask import CLUSTER_INFO, DBSIZE, Asker, ask_atomically
-from clusterboot.wire.replies import Rejected, explain_reply, raise_errors
+from clusterboot.wire.replies import Command, Rejected, explain_reply, raise_errors
 
 # Count twice and use the lower number. A single count can be too high, because slots may move and replies may
 # be delayed.
 _COUNT_ROUNDS = 2
 # The bytes of server memory to allow for the queued commands of a transaction that counts keys in all slots.
 _TRANSACTION_BYTES = 5_000_000
+# A node reports only the slots that it owns. It counts their keys even without cluster-slot-stats-enabled.
+_OWN_SLOT_STATS: Command = ("CLUSTER", "SLOT-STATS", "SLOTSRANGE", "0", "16383")
 
 
 async def count_unserved_keys(fleet: Asker, views: Iterable[View]) -> dict[str, int]:
@@ -41,6 +43,27 @@ async def count_unserved_keys(fleet: Asker, views: Iterable[View]) -> dict[str, 
     primaries = [view for view in views if view.key_count and not view.me.is_replica]
     totals = await asyncio.gather(*(_count_on_node(fleet, view) for view in primaries))
     return {view.name: keys for view, keys in zip(primaries, totals, strict=True) if keys}
+
+
+async def primaries_in_doubt(fleet: Asker, views: Iterable[View]) -> list[View]:
+    """Return the primaries for which `count_unserved_keys` may find keys. Raises NodeFailed.
+
+    That function sends each node thousands of commands, which is too many for a check that runs all day. This
+    one sends four, and clears a healthy node that has CLUSTER SLOT-STATS (Redis 8.2, Valkey 8.0).
+    """
+    primaries = [view for view in views if view.key_count and not view.me.is_replica]
+    cleared = await asyncio.gather(*(_owns_all_keys(fleet, view.name) for view in primaries))
+    return [view for view, is_cleared in zip(primaries, cleared, strict=True) if not is_cleared]
+
+
+async def _owns_all_keys(fleet: Asker, name: str) -> bool:
+    """Whether the keys in a node's own slots add up to its total. False if it rejects a command."""
+    keyspace, stats = await ask_atomically(fleet, name, node_keys.KEYSPACE, _OWN_SLOT_STATS)
+    if isinstance(keyspace, Rejected) or not isinstance(stats, list):
+        return False
+    _, keys_by_database = parse_info(keyspace)
+    owned_keys = sum(fields.get("key-count", 0) for fields in parse_slot_stats(stats).values())
+    return owned_keys == sum(keys_by_database.values())
 
 
 async def _count_on_node(fleet: Asker, view: View) -> int:

@@ -357,3 +357,16 @@ def parse_info(*replies: object) -> tuple[dict[str, str], dict[int, int]]:
             key_counts[to_int(database)] = to_int(counts["keys"])
             used_fields[name] = value
     return used_fields, key_counts
+
+
+def parse_slot_stats(reply: object) -> dict[int, dict[str, int]]:
+    """Return the statistics of each slot in a reply to CLUSTER SLOT-STATS, or {} for an error reply."""
+    if not isinstance(reply, list):
+        return {}
+    stats = {}
+    for entry in reply:
+        match entry:
+            case [int() as slot, list() as fields, *_]:
+                pairs = zip(fields[::2], fields[1::2], strict=False)  # names and values alternate
+                stats[slot] = {str(name): value for name, value in pairs if isinstance(value, int)}
+    return stats

@@ -26,13 +26,13 @@ from clusterboot.core.keys.node_keys import (
     getkeys_commands,
 )
 from clusterboot.core.nodes.memory import data_size
-from clusterboot.core.nodes.parsing import parse_info
+from clusterboot.core.nodes.parsing import parse_info, parse_slot_stats
 from clusterboot.core.nodes.views import View, group_pairs
 from clusterboot.core.plan.contents import SlotUsage, no_stats_refusal
 from clusterboot.errors import Refused
 from clusterboot.topology.model import Balance
 from clusterboot.wire.ask import COMMAND_STATS, Asker, Pacing, as_text
-from clusterboot.wire.replies import Command, as_list, as_strings
+from clusterboot.wire.replies import Command, as_strings
 
 # Keys sampled per slot. With only ten keys, one big key made the estimated shares of memory wrong by up to 24
 # percentage points.
@@ -91,11 +91,7 @@ async def slot_stats(fleet: Asker, view: View) -> dict[int, dict[str, int]]:
     replies = await fleet.ask(view.name, *commands, pacing=Pacing(commands=1))
     stats: dict[int, dict[str, int]] = {}
     for reply in replies:
-        for entry in as_list(reply):
-            match entry:
-                case [int() as slot, list() as fields, *_]:
-                    pairs = zip(fields[::2], fields[1::2], strict=False)  # names and values alternate
-                    stats[slot] = {as_text(name): value for name, value in pairs if isinstance(value, int)}
+        stats |= parse_slot_stats(reply)
     return stats
 
 

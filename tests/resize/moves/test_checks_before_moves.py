@@ -16,7 +16,7 @@ from clusterboot.base.deadline import Deadline
 from clusterboot.base.slots import ALL_SLOTS, NO_SLOTS, Slots, split_by_weight
 from clusterboot.core.control.replica_wait import wait_for_replicas
 from clusterboot.core.keys.node_keys import add_missing_keys, count_keys
-from clusterboot.core.keys.unserved_keys import count_unserved_keys
+from clusterboot.core.keys.unserved_keys import count_unserved_keys, primaries_in_doubt
 from clusterboot.core.nodes.parsing import parse_nodes
 from clusterboot.core.nodes.views import View, Views
 from clusterboot.core.observe.look import Look
@@ -103,6 +103,22 @@ def test_counting_the_keys_that_no_client_finds_sets_no_marks(
     node = Node(keys, state=state, forbids=forbids)
     assert asyncio.run(count_unserved_keys(node, [node.view()])) == unserved_keys
     assert not node.marked
+
+
+@pytest.mark.parametrize(
+    ("stats", "in_doubt"),
+    [
+        ([[5, ["key-count", 1]], [6, ["cpu-usec", 9, "key-count", 3]]], False),
+        ([[5, ["key-count", 1]], [6, ["cpu-usec", 3, "key-count", 0]]], True),
+        ([[5, ["unknown", 4]]], True),
+        (Rejected("NOPERM"), True),
+    ],
+)
+def test_a_primary_is_cleared_only_if_its_own_slots_have_all_its_keys(stats: Reply, in_doubt: bool) -> None:
+    node = Node({5: 1, 6: 3})
+    usual = node._do
+    node._do = lambda command: stats if "SLOT-STATS" in command else usual(command)
+    assert bool(asyncio.run(primaries_in_doubt(node, [node.view()]))) == in_doubt
 
 
 def test_a_node_that_refuses_to_count_its_keys_is_an_error() -> None:
