@@ -10,10 +10,11 @@ from functools import partial
 
 from clusterboot.base.causes import Cause
 from clusterboot.base.deadline import Deadline
+from clusterboot.base.slots import NO_SLOTS, Slots, union
 from clusterboot.base.wording import count_of
 from clusterboot.core.application.settings import Layout
 from clusterboot.core.control.other_run import other_run_warning
-from clusterboot.core.diagnosis.health import service_of
+from clusterboot.core.diagnosis.health import faults_among, service_of
 from clusterboot.core.diagnosis.priority import beside_other_run, may_come_from_other_run, prioritize
 from clusterboot.core.diagnosis.reasons import Findings, memory_problems, missing_slots_problem
 from clusterboot.core.diagnosis.slow_nodes import slow_node_warnings
@@ -64,6 +65,7 @@ async def status(
     recorded: Mapping[str, Settings] | None = None,
     timed: bool = False,
     for_clients: bool = False,
+    watching: bool = False,
 ) -> StatusResult:
     """Look at every node and judge the replies. Changes nothing and never raises.
 
@@ -75,7 +77,8 @@ async def status(
     those nodes (see `borrowed.with_marks`).
 
     With `timed`, this also measures response times, which takes a few more seconds if a node seems slow. With
-    `for_clients`, it also warns about problems that only the application would notice.
+    `for_clients`, it also warns about problems that only the application would notice. With `watching`, it
+    asks for another run only if that could explain a fault, because the query is too slow to repeat.
     """
     until = now() + seconds  # when the nodes must have replied
     wait_until = end_of_waiting(wait, until)  # when the polling ends
@@ -102,8 +105,8 @@ async def status(
         await asyncio.sleep(_POLL_SECONDS)
     if for_clients:
         result = await _with_application_warnings(result, fleet, views, until)
-    problems = result.verdict.reasons + result.warnings
-    if for_clients or any(may_come_from_other_run(problem) for problem in problems):
+    faults = (*result.verdict.reasons, *faults_among(result.warnings))
+    if not watching or any(may_come_from_other_run(problem) for problem in faults):
         result = await _with_other_run(result, fleet, views)
     if timed:
         members_look = look._replace(views=views)
@@ -174,11 +177,16 @@ async def _result_of_look(
         problems += await _unserved_key_warnings(fleet, views)
     problems += borrowed_setting_warnings(views)
     problems += unmarked_setting_warnings(views)
-    return _result(topology, findings, problems, look.away), views
+    handed_over = await _slots_handed_over(fleet, views, until)
+    return _result(topology, findings, problems, look.away, handed_over), views
 
 
 def _result(
-    topology: Topology, findings: Findings, problems: Iterable[Problem], away: Mapping[str, Problem]
+    topology: Topology,
+    findings: Findings,
+    problems: Iterable[Problem],
+    away: Mapping[str, Problem],
+    handed_over: Slots = NO_SLOTS,
 ) -> StatusResult:
     """Return the result with all `problems`: warnings, and reasons why the cluster is not Ready."""
     shown = prioritize(problems)
@@ -187,8 +195,24 @@ def _result(
     ready = findings.verdict.ready and not reasons
     verdict = findings.verdict._replace(ready=ready, reasons=reasons)
     nodes = node_rows(topology, findings.views, verdict, findings.judge.ids)
-    service = service_of(findings.views, away, findings.judge.ids, mesh_only=topology.slots == "none")
+    mesh_only = topology.slots == "none"
+    service = service_of(findings.views, away, findings.judge.ids, handed_over, mesh_only=mesh_only)
     return StatusResult(topology, verdict, nodes, warnings, service)
+
+
+async def _slots_handed_over(fleet: Asker, views: Views, until: float) -> Slots:
+    """Return the slots that no node claimed in a look, but that a node serves now.
+
+    The nodes are not read at the same moment. In a failover or an atomic move, the new owner may be read just
+    before it gets the slots, and the old owner just after it has lost them.
+    """
+    unclaimed = views.served_slots.complement()
+    owner_ids = {line.id for line in views.lines if line.slots & unclaimed}
+    owners = [name for name, view in views.items() if view.id in owner_ids]
+    if not owners:
+        return NO_SLOTS
+    again = await look_at(fleet, owners, until=until)
+    return unclaimed & union(view.me.slots for view in again.views.primaries if view.state_ok)
 
 
 async def _with_application_warnings(

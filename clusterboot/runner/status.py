@@ -18,14 +18,21 @@ if TYPE_CHECKING:
 class StatusReader:
     """Looks at all nodes of a cluster.
 
-    With `for_clients`, it also checks for problems that only applications would notice.
+    With `for_clients`, it also checks for problems that only applications would notice. `watching` means that
+    the look is repeated every few seconds.
     """
 
     def __init__(
-        self, access: Access, *, for_clients: bool = True, on_exchange: OnExchange | None = None
+        self,
+        access: Access,
+        *,
+        for_clients: bool = True,
+        watching: bool = False,
+        on_exchange: OnExchange | None = None,
     ) -> None:
         self.access = access
         self._for_clients = for_clients
+        self._watching = watching
         self._on_exchange = on_exchange
         self._lowered_settings = records.lowered_settings(access.topology)
 
@@ -49,6 +56,7 @@ class StatusReader:
             recorded=self._lowered_settings,
             timed=True,
             for_clients=self._for_clients,
+            watching=self._watching,
         )
         reasons = self.access.with_heal_advice(result.verdict.reasons)
         verdict = result.verdict._replace(reasons=reasons)

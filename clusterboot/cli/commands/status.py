@@ -112,7 +112,9 @@ def status(
     # `for_clients` adds checks for problems that only applications notice. Skip these checks for the text
     # output of --watch, which does not show their warnings.
     shows_client_warnings = shell.json or not watch
-    reader = StatusReader(access, for_clients=shows_client_warnings, on_exchange=shell.on_exchange)
+    reader = StatusReader(
+        access, for_clients=shows_client_warnings, watching=watch, on_exchange=shell.on_exchange
+    )
     if watch:
         results = _look_forever(shell, reader, options)
         return _watch(shell, results, interval or WATCH_INTERVAL)

@@ -14,7 +14,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Literal, NamedTuple
 
 from clusterboot.base.causes import Cause
-from clusterboot.base.slots import ALL_SLOTS, Slots, union
+from clusterboot.base.slots import ALL_SLOTS, NO_SLOTS, Slots, union
 from clusterboot.base.wording import inflect, with_verb
 from clusterboot.core.nodes.memory import is_full
 from clusterboot.core.nodes.views import View, Views
@@ -45,9 +45,17 @@ class Health(NamedTuple):
 
 
 def service_of(
-    views: Views, away: Mapping[str, Problem], ids: Mapping[str, str], *, mesh_only: bool
+    views: Views,
+    away: Mapping[str, Problem],
+    ids: Mapping[str, str],
+    handed_over: Slots = NO_SLOTS,
+    *,
+    mesh_only: bool,
 ) -> Service:
-    """Return what clients get. `away` has the nodes that do not answer, and `ids` has each node's ID."""
+    """Return what clients get. `away` has the nodes that do not answer, and `ids` has each node's ID.
+
+    The slots in `handed_over` are served, although no view shows that.
+    """
     if not views:
         return Service("unknown", "no node can be queried")
     if mesh_only:
@@ -55,7 +63,7 @@ def service_of(
     serving = [view for view in views.primaries if view.state_ok]
     # A slot that is moving may have no owner in this look, because the nodes are not read at the same moment.
     served = union(view.me.slots | view.me.open_slots for view in serving)
-    missing = served.complement()
+    missing = served.complement() - handed_over
     cause_by_id = {ids[name]: problem.cause for name, problem in away.items()}
     unserved = missing - _maybe_served(views, cause_by_id)
     if unserved:

@@ -11,10 +11,13 @@ import pytest
 
 import clusterboot
 from clusterboot.core.control.lock import cluster_lock
+from clusterboot.core.observe.look import look_at
+from clusterboot.errors import node_problem
 from tests.clients.load import Data
 from tests.docs.pages import PAGES, blocks
 from tests.harness.asking import asking
 from tests.harness.cli import environment, program
+from tests.harness.ready import wait_ready
 from tests.harness.servers import free_ports
 from tests.servers.pool import run
 
@@ -135,6 +138,49 @@ def test_two_primaries_are_ok_until_work_is_planned_or_a_replica_dies(start, ser
 
     asyncio.run(hold_lock())
     nodes.until(lambda: "running" not in run("status", file, "--check", exit=1).out, "the run has ended")
+
+
+@pytest.mark.about("clusterboot")
+def test_a_failover_in_the_middle_of_a_look_is_no_outage(start, server_kind, monkeypatch):
+    nodes = start(2, kind=server_kind)
+    file = nodes.file(replicas=1)
+    nodes.ready_up(file)
+    old_primary, successor = nodes.addresses
+
+    async def look_around_a_failover(fleet, names, **options):
+        monkeypatch.undo()
+        before = await look_at(fleet, names, **options)
+        nodes.ok(1, "CLUSTER", "FAILOVER", "TAKEOVER")
+        wait_ready(nodes.addresses)
+        after = await look_at(fleet, names, **options)
+        torn = after.views.with_views({successor: before.views[successor]})
+        assert not torn[old_primary].me.slots | torn[successor].me.slots
+        return after._replace(views=torn)
+
+    monkeypatch.setattr("clusterboot.core.status.look_at", look_around_a_failover)
+    assert clusterboot.status(file).health == "warning"
+
+
+@pytest.mark.about("clusterboot")
+def test_a_primary_that_returns_during_a_look_is_not_another_cluster(start, server_kind, monkeypatch):
+    nodes = start(2, kind=server_kind)
+    file = nodes.file(replicas=1)
+    nodes.ready_up(file)
+    nodes.ok(0, "SET", "finished", "job")
+    nodes.wait_replicated(0)
+    nodes.ok(1, "CONFIG", "SET", "masterauth", "wrong")
+    nodes.ok(1, "CLIENT", "KILL", "TYPE", "master")
+    nodes.ok(0, "DEL", "finished")
+    nodes.ok(0, "SET", "queued", "job")
+    primary, replica = nodes.addresses
+
+    async def look_too_early(fleet, names, **options):
+        monkeypatch.undo()
+        look = await look_at(fleet, [replica], **options)
+        return look._replace(away={primary: node_problem("connection-refused", "it is down.", primary)})
+
+    monkeypatch.setattr("clusterboot.core.status.look_at", look_too_early)
+    assert "clusters-merged" not in [problem.code for problem in clusterboot.status(file).reasons]
 
 
 @pytest.mark.about("growing")
