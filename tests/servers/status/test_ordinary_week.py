@@ -61,7 +61,7 @@ def test_the_check_raises_no_false_alarm_in_an_ordinary_week(
         steps += [restart_a_primary, reboot_a_primary]
     steps += [roll, add_a_shard, remove_the_shard]
 
-    with week.application.working(), week.monitor.watching():
+    with week.showing_logs(), week.application.working(), week.monitor.watching():
         for step in steps:
             with week.monitor.step(step.__name__):
                 step(week)
@@ -196,6 +196,16 @@ class Week:
     def _arguments(self, index: int) -> list[str]:
         settings = [word for name, value in self._settings[index].items() for word in (f"--{name}", value)]
         return [*PERSISTENCE[self.persistence], *settings]
+
+    @contextmanager
+    def showing_logs(self) -> Iterator[None]:
+        """If a step cannot finish, print the end of each server's log before it is deleted."""
+        try:
+            yield
+        except Exception:
+            for index, address in enumerate(self.nodes.addresses):
+                print(f"--- {address}\n{self.nodes.servers.log(index)[-3000:]}")
+            raise
 
     def edit_topology(self, members: list[int], retire: Sequence[int] = ()) -> None:
         """Replace the file in one step, and wait for the checks that have read the old one."""
