@@ -59,6 +59,8 @@ def test_the_check_raises_no_false_alarm_in_an_ordinary_week(
     steps = [restart_a_replica, reboot_a_replica, save, back_up, fail_over]
     if persistence != "neither":  # otherwise a primary's restart does lose keys
         steps += [restart_a_primary, reboot_a_primary]
+    if (server_kind, persistence) == ("redis62", "rdb"):
+        steps.remove(restart_a_primary)  # nothing tells it from a crash, as docs/monitor.md says
     steps += [roll, add_a_shard, remove_the_shard]
 
     with week.showing_logs(), week.application.working(), week.monitor.watching():
