@@ -71,6 +71,11 @@ class RebootingHosts(Hosts):
             self._reboot(self.ips.index(request.stem))
 
     def _reboot(self, host):
+        self.switch_off(host)
+        self.switch_on(host)
+
+    def switch_off(self, host):
+        """Stop a host's servers, drop its packets, and wait until the cluster has noticed."""
         indexes = range(host * self._per_host, (host + 1) * self._per_host)
         self._down = indexes
         for index in indexes:
@@ -87,9 +92,11 @@ class RebootingHosts(Hosts):
             return len(flags) >= len(indexes)
 
         wait_until(is_flagged, "the cluster has flagged the host's nodes", 60)
+
+    def switch_on(self, host):
         self.mend(host)
         (self.folder / f"{self.ips[host]}.boot").write_text(str(len(self.rebooted)))
-        for index in indexes:
+        for index in self._down:
             self.restart(index)
         self._down = []
 

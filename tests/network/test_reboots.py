@@ -1,4 +1,4 @@
-"""`roll` reboots hosts with the documented script, while a client keeps an exact model of its keys."""
+"""Hosts are rebooted or taken out as documented, while a client keeps an exact model of its keys."""
 
 from __future__ import annotations
 
@@ -9,9 +9,12 @@ import shlex
 import subprocess
 from contextlib import ExitStack, suppress
 from itertools import product
+from pathlib import Path
 
 import pytest
+import yaml
 
+from clusterboot.render.manual import read_topics
 from tests.docs.pages import PAGES, blocks
 from tests.harness.cli import launch, run
 from tests.harness.marked import wait_until
@@ -84,3 +87,49 @@ def test_hosts_reboot_one_at_a_time_without_a_loss_or_an_outage(server_kind, per
         with application.paused:
             wait_until(lambda: not application.differences(), "all nodes match the model", 20)
         run("status", file, "--strict")
+
+
+@pytest.mark.parametrize(
+    ("server_kind", "disk"),
+    [("redis70", "aof"), ("redis810", "rdb"), ("valkey91", "no persistence")],
+    indirect=["server_kind"],
+)
+def test_a_host_is_taken_out_and_brought_back_without_a_lost_write(server_kind, disk):
+    section = read_topics()["upgrade/take-a-host-out-for-some-hours"].markdown
+    lines = "".join(blocks(section, "sh")).splitlines()
+    preview, take_out, bring_back = (shlex.split(line)[1:] for line in lines)
+    pin = yaml.safe_load(re.search(r"`({host: .*?})`", section)[1])
+    warning = re.search("`(WARNING.*?)`", section)[1]
+    options = (*DISKS[disk], "--repl-diskless-sync-delay", "0")
+    with RebootingHosts(server_kind, 2, options) as hosts, hosts.inside():
+        file = Path("orders.yaml")
+        file.write_text(hosts.topology(replicas=1))
+        run("up", file)
+        application = Application(hosts.running, seed=1)
+        with application.working():
+            pinned = [pin | {"host": hosts.ips[2], "port": port} for port in hosts.ports[4:]]
+            file.write_text(hosts.topology(replicas=1, nodes=[*hosts.addresses[:4], *pinned]))
+            assert "plan: 1 FAILOVER\n" in run(*preview).err
+            warnings = re.findall(r"(?m)^warning: .* \[(.*)\]$", run(*take_out).err)
+            assert [code for code in warnings if f"`{code}`" not in section] == []
+            assert hosts.ips[2] not in primary_hosts(hosts)
+
+            hosts.switch_off(2)
+            writes = application.writes
+            assert run("status", file, "--check", exit=1).out.startswith(warning)
+            assert application.writes > writes
+
+            hosts.switch_on(2)
+            file.write_text(hosts.topology(replicas=1))
+            run(*bring_back)
+            assert primary_hosts(hosts) == hosts.ips
+            assert run("status", file, "--check").out == "OK: all slots served\n"
+            with application.paused:
+                wait_until(lambda: not application.differences(), "all nodes match the model", 20)
+                if disk == "aof":
+                    for index in range(len(hosts)):
+                        hosts.crash(index)
+                    for index in range(len(hosts)):
+                        hosts.restart(index)
+                    run("status", file, "--wait", "60")
+                    assert application.differences() == []
