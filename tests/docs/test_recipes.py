@@ -7,13 +7,17 @@ import signal
 import ssl
 import subprocess
 import sys
-from contextlib import suppress
-from random import randrange
+import threading
+from collections import Counter
+from contextlib import contextmanager, suppress
+from itertools import chain
+from random import choice, randrange
 
 import pytest
 import yaml
-from redis import AuthenticationError, Redis
+from redis import AuthenticationError, Redis, RedisError
 from redis.backoff import NoBackoff
+from redis.exceptions import MovedError
 from redis.retry import Retry
 
 from clusterboot.render.manual import read_topics
@@ -21,13 +25,17 @@ from tests.clients.exact_client import ExactClient
 from tests.conftest import need
 from tests.docs.pages import blocks
 from tests.harness.certs import Pki
-from tests.harness.cli import environment, program
+from tests.harness.cli import environment, program, runs
+from tests.harness.marked import wait_until
+from tests.harness.resp import Connection
 from tests.harness.servers import binary
+from tests.harness.threads import repeating
 
 pytestmark = pytest.mark.server
 
 OLD = "open-sesame"
 NEW = 'it\'s "new" $now'
+# With `appendfsync everysec`, a server on a busy disk delays its writes, and a kill would lose them.
 CONFIG = """
 bind {host}
 cluster-announce-ip {host}
@@ -36,6 +44,7 @@ cluster-node-timeout 3000
 repl-diskless-sync-delay 0
 protected-mode no
 appendonly yes
+appendfsync no
 daemonize yes
 dir {home}/{service}
 pidfile {home}/pid
@@ -86,9 +95,12 @@ class Hosts:
         assert done.returncode == status, f"{script}\n{done.stdout}\n{done.stderr}"
         return done.stdout + done.stderr
 
-    def form(self, options=""):
+    def start_all(self):
         for ip in self.ips:
             self.run(f"ssh {ip} 'systemctl enable --now redis-server'")
+
+    def form(self, options=""):
+        self.start_all()
         self.run(f"clusterboot init orders.yaml {' '.join(self.addresses)} {options}")
         self.run("clusterboot up orders.yaml --wait 30")
 
@@ -97,8 +109,16 @@ class Hosts:
         self.run(f"ssh {ip} 'systemctl disable --now redis-server && systemctl enable --now redis-server'")
         self.run("clusterboot status orders.yaml --wait 60")
 
+    def kill_and_restart_all(self):
+        pids = [int((self.directory / ip / "pid").read_text()) for ip in self.ips]
+        for pid in pids:
+            os.killpg(pid, signal.SIGKILL)
+        wait_until(lambda: not any(map(runs, pids)), "the servers have exited")
+        self.start_all()
+        self.run("clusterboot status orders.yaml --wait 60")
+
     def client(self, ip, **login):
-        return Redis(ip, 6379, protocol=2, retry=Retry(NoBackoff(), 0), **self.login | login)
+        return Redis(ip, protocol=2, retry=Retry(NoBackoff(), 0), **{"port": 6379} | self.login | login)
 
     def call_all(self, *command):
         replies = []
@@ -107,13 +127,20 @@ class Hosts:
                 replies.append(client.execute_command(*command))
         return replies
 
-    def accepting(self, password):
+    def accepting(self, password, user=None):
         accepted = []
         for ip in self.ips:
-            with suppress(AuthenticationError), self.client(ip, password=password) as client:
+            with suppress(AuthenticationError), self.client(ip, username=user, password=password) as client:
                 client.ping()
                 accepted.append(ip)
         return accepted
+
+    def listening_on(self, port):
+        listening = []
+        for ip in self.ips:
+            with suppress(ConnectionRefusedError), Connection(f"{ip}:{port}"):
+                listening.append(ip)
+        return listening
 
     def presented_certificates(self):
         certificates = set()
@@ -121,6 +148,57 @@ class Hosts:
             certificates.add(ssl.get_server_certificate((ip, 6379)))
             certificates.add(ssl.get_server_certificate((ip, 16379)))
         return certificates
+
+
+class Application:
+    """Logs in again for every request and never retries, so it notices any moment in which a login fails."""
+
+    def __init__(self, hosts, **login):
+        self._hosts = hosts
+        self._login = login
+        self._busy = threading.Lock()
+        self._written = []
+        self._failures = []
+
+    @contextmanager
+    def writing(self):
+        with repeating(self._write, lambda: 0.05):
+            self._wait_for_writes()
+            yield
+            self._wait_for_writes()
+        assert self._failures == []
+
+    def switch(self, **login):
+        with self._busy:
+            self._login |= login
+
+    def lost_writes(self):
+        """Return the acknowledged keys that are not on both nodes of their shard."""
+        copies = Counter(chain(*self._hosts.call_all("KEYS", "*")))
+        return [key for key in self._written if copies[key.encode()] != 2]
+
+    def _wait_for_writes(self):
+        target = len(self._written) + 6
+        wait_until(lambda: self._failures or len(self._written) >= target, "the application writes")
+
+    def _write(self):
+        key = f"key:{len(self._written)}"
+        try:
+            with self._busy:
+                self._request("SET", key, 1)
+            self._written.append(key)
+        except RedisError as error:
+            self._failures.append(error)
+
+    def _request(self, *command):
+        try:
+            return self._send(choice(self._hosts.ips), command)
+        except MovedError as moved:
+            return self._send(moved.host, command, port=moved.port)
+
+    def _send(self, ip, command, **login):
+        with self._hosts.client(ip, **self._login | login) as client:
+            return client.execute_command(*command)
 
 
 @pytest.fixture
@@ -158,6 +236,64 @@ def test_change_the_password(hosts, kind, has_aclfile):
     assert hosts.accepting(OLD) == []
     assert hosts.accepting(NEW) == hosts.ips
     assert not re.search(f"{OLD}|{re.escape(NEW)}|warning", output)
+
+
+@pytest.mark.parametrize(
+    ("kind", "user", "has_aclfile"),
+    [("redis62", "orders", False), ("redis810", "orders", True), ("valkey91", "default", False)],
+)
+def test_an_application_gets_a_new_password_without_a_failed_request(hosts, kind, user, has_aclfile):
+    section = "change-the-password" if user == "default" else "change-an-applications-password"
+    add_new, remove_old = recipe(f"security/{section}")
+    settings = f"requirepass {OLD}\nmasterauth {OLD}\n"
+    users = f"user orders on >{OLD} ~* &* +@all\n"
+    hosts.install("redis", kind, settings + ("aclfile users.acl\n" if has_aclfile else users))
+    for data_directory in hosts.directory.glob("*/redis"):
+        (data_directory / "users.acl").write_text(f"user default on >{OLD} ~* &* +@all\n{users}")
+    hosts.login = {"password": OLD}
+    hosts.form("--password-env REDIS_PASSWORD")
+    if has_aclfile:
+        add_new, remove_old = (block.replace("CONFIG REWRITE", "ACL SAVE") for block in (add_new, remove_old))
+
+    application = Application(hosts, username=user, password=OLD)
+    with application.writing():
+        # The second block needs the variables of the first.
+        hosts.run(f"{add_new.strip()} && declare -p NEW ${{HASH:+HASH}} > variables")
+        assert hosts.accepting(OLD, user) == hosts.accepting(NEW, user) == hosts.ips
+        application.switch(password=NEW)
+        assert "warning" not in hosts.run(f". ./variables\n{remove_old}")
+    if user == "default":
+        hosts.login = {"password": NEW}
+    hosts.kill_and_restart_all()
+    assert hosts.accepting(OLD, user) == []
+    assert hosts.accepting(NEW, user) == hosts.ips
+    assert application.lost_writes() == []
+
+
+@pytest.mark.parametrize("kind", ["redis70", "valkey80"])
+def test_close_the_plain_port(hosts, kind, monkeypatch):
+    pki = Pki(hosts.directory)
+    monkeypatch.setenv("SSL_CERT_FILE", str(pki.ca))  # or each connection would load all the system's CAs
+    pki.issue("node", ips=hosts.ips)
+    files = " ".join(pki.server_options).replace("--tls", "\ntls")
+    # The config files are as they are after a switch to TLS.
+    settings = "tls-port 6380\ncluster-port 16379\ntls-cluster yes\ntls-replication yes\ntls-auth-clients no"
+    hosts.install("redis", kind, settings + files)
+    hosts.form()
+    [close] = recipe("security/close-the-plain-port")
+    file = hosts.directory / "orders.yaml"
+    file.write_text(f"{file.read_text().replace(':6379', ':6380')}tls: {{ca: ca.pem}}\n")
+    hosts.login = {"port": 6380, "ssl": True, "ssl_ca_certs": pki.ca}
+
+    application = Application(hosts)
+    with application.writing(), Connection(hosts.addresses[0]) as plain:
+        assert "warning" not in hosts.run(close)
+        assert plain.call("PING") == "PONG"
+        assert hosts.listening_on(6379) == []
+    hosts.kill_and_restart_all()
+    assert hosts.listening_on(6379) == []
+    assert hosts.listening_on(16379) == hosts.ips
+    assert application.lost_writes() == []
 
 
 @pytest.fixture(params=["redis70", "valkey80"])
