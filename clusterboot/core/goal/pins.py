@@ -69,7 +69,9 @@ def _pinned_roles_warning(
         action = f"undoes {count_of(len(failovers), 'failover')}"
     successors = with_verb([step.node for step in failovers], "takes")
     message = f"this run {action}, only because the topology pins the roles: {successors} over."
-    hint = "to avoid that, remove 'role' and 'replica_of' from these nodes in the topology, and add:"
+    hint = (
+        "to avoid that, remove 'role' and 'replica_of' from these nodes in the topology, and add if missing:"
+    )
     shard_by_node = {node.name: node.shard for node in topology.nodes}
     members = group_pairs((place.primary or name, name) for name, place in forecast.after.items())
     unused_names = (f"s{number}" for number in count(1) if f"s{number}" not in shard_by_node.values())
