@@ -52,6 +52,12 @@ HOLD_BEFORE_START_HINT = (
     "do not start any server yet, because a server with older data would overwrite newer keys. "
     "First, put all full syncs on hold"
 )
+# A dead host or pod fails in one of these ways. Each has what to check if the node turns out to be running.
+_CHECK_IF_ALIVE = {
+    Cause.TIMED_OUT: "check the address, and check for firewalls that drop packets",
+    Cause.NO_ROUTE: "check the address, routes and firewalls",
+    Cause.UNRESOLVED: "check the name and this machine's name server",
+}
 
 
 def with_start_advice(
@@ -100,10 +106,9 @@ def _failover_outlooks(nodes: Sequence[AwayNode], views: Views) -> Iterator[tupl
     Until its peers notice, a dead host looks the same as a host that only this machine cannot reach. So the
     hint covers both cases.
     """
-    no_contact = Cause.TIMED_OUT | Cause.NO_ROUTE | Cause.UNRESOLVED
     for node in nodes:
-        is_unnoticed = node.problem.cause in no_contact and not node.maybe_stopped
-        if not is_unnoticed or not node.unserved_slots(views):
+        check = _CHECK_IF_ALIVE.get(node.problem.cause)
+        if check is None or node.maybe_stopped or not node.unserved_slots(views):
             continue
         replicas = [view for view in views.values() if view.me.primary_id == node.id]
         electable = [view for view in replicas if is_electable(view, views)]
@@ -113,7 +118,7 @@ def _failover_outlooks(nodes: Sequence[AwayNode], views: Views) -> Iterator[tupl
         how_long = duration(failover_seconds(electable[0]))
         hint = (
             f"if it is down, its replica {any_replica} should take over within about {how_long}. "
-            f"Do not start any server yet. Wait, then {RERUN_STATUS}. If nothing changes, {node.problem.hint}"
+            f"Do not start any server yet. Wait, then {RERUN_STATUS}. If nothing changes, {check}"
         )
         yield node.name, node.advised({"hint": hint})
 

@@ -172,7 +172,8 @@ def test_the_failover_comes_first_if_no_node_has_noticed_that_the_host_of_a_prim
     assert list(problems) == ["a", "B"]
     assert problems["a"].hint == (
         "if it is down, its replica A should take over within about 12 s. Do not start any server yet. "
-        f"Wait, then run '{STATUS}' again. If nothing changes, check the firewalls"
+        f"Wait, then run '{STATUS}' again. If nothing changes, "
+        "check the address, and check for firewalls that drop packets"
     )
     assert problems["B"] == DROPPED
 

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import signal
+
 import pytest
 
 from tests.harness.cli import launch
 from tests.harness.servers import DELETES_KEYS
 from tests.servers.conftest import Start, Take
-from tests.servers.pool import Nodes, read_until, run
+from tests.servers.pool import Nodes, finish, read_until, run
 from tests.servers.rebalance.moves.leftovers import left_over
 from tests.servers.trio import fill, keys_in
 
@@ -43,7 +45,7 @@ def test_the_statistics_of_all_slots_and_databases_fit_in_one_reply(start: Start
     two = with_keys(start(2, kind="valkey91", extra=options))
     assert two.ok(0, "COPY", keys_in(_SLOT, 1)[0], keys_in(_SLOT, 2)[1], "DB", 1) == 1
     assert "keys-unchecked" not in run("status", two.file(), "-o", "json").codes("warnings")
-    assert not two.sent("CLUSTER", "COUNTKEYSINSLOT")
+    assert "countkeysinslot" not in two.ok(0, "INFO", "commandstats")
 
 
 @pytest.mark.about("clusterboot")
@@ -51,7 +53,8 @@ def test_a_watch_does_not_count_keys_for_a_warning_that_it_does_not_show(nodes: 
     two = with_keys(nodes(2))
     with launch("status", two.file(), "--watch") as process:
         read_until(process, process.stdout, "Ready", seconds=60)
-        process.terminate()
+        process.send_signal(signal.SIGTERM)
+        finish(process, 30)
     statistics = two.ok(0, "INFO", "commandstats")
     assert "countkeysinslot" not in statistics
     assert "slot-stats" not in statistics
