@@ -10,7 +10,7 @@ import pytest
 from clusterboot.core.diagnosis.wait_times import seconds_to_confirm_all, seconds_to_confirm_any
 from clusterboot.errors import Lasting, node_problem, not_ready, refusal
 
-PASSES, MAY_PASS, FOR_UP, NETWORK, SETTING, COSTS_KEYS = Lasting
+PASSES, MAY_PASS, FOR_UP, NETWORK, SETTING, _BY_DESIGN, COSTS_KEYS = Lasting
 reason = partial(not_ready, "x", "a: no.")
 
 

@@ -44,7 +44,8 @@ def test_the_warning_names_the_failovers_and_the_edit():
         "this run undoes 2 failovers, only because the topology pins the roles: p1 and p3 take over."
     )
     assert warning.advice == (
-        "to avoid that, remove 'role' and 'replica_of' from these nodes in the topology, and add if missing:\n"
+        "to avoid that, remove 'role' and 'replica_of' from these nodes in the topology, "
+        "and add if missing:\n"
         "'shard: s1' to p1 and p1-1\n"
         "'shard: s2' to p3 and p3-1"
     )
