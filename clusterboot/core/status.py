@@ -77,8 +77,9 @@ async def status(
     those nodes (see `borrowed.with_marks`).
 
     With `timed`, this also measures response times, which takes a few more seconds if a node seems slow. With
-    `for_clients`, it also warns about problems that only the application would notice. With `watching`, it
-    asks for another run only if that could explain a fault, because the query is too slow to repeat.
+    `for_clients`, it also warns about keys that clients cannot reach, and about problems that only the
+    application would notice. With `watching`, it asks for another run only if that could explain a fault,
+    because the query is too slow to repeat.
     """
     until = now() + seconds  # when the nodes must have replied
     wait_until = end_of_waiting(wait, until)  # when the polling ends

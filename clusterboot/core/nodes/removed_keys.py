@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
+from math import inf
 
 from clusterboot.core.nodes import replication_history as history
 from clusterboot.core.nodes.failovers import has_empty_slots, took_over_with_data
@@ -38,11 +39,16 @@ def were_removed(missing: int, replica: View, source: View, stats: Mapping[str, 
         return False  # another server has the primary's address
     if any(has_succeeded(stats, command) for command in _WIPING_COMMANDS) or has_empty_slots(source, views):
         return False
-    removals = _count_removals(stats)
-    if kept_running(source, replica) and _has_always_had_its_data(source):
-        return removals > 0  # one command may have removed any number of keys
-    # The source has been through a restart or a failover. That may have cost keys even if it kept most of its
-    # data, as with an outdated AOF. So every missing key needs a removal.
+    automatic = sum(to_int(stats.get(counter, "")) for counter in _REMOVAL_COUNTERS)
+    if missing > automatic + _most_changes(stats):
+        return False
+    removals = automatic + _count_removing_calls(stats)
+    # After CONFIG RESETSTAT, the statistics would not show a flush.
+    is_past_known = not has_succeeded(stats, "config|resetstat")
+    if kept_running(source, replica) and is_past_known and _has_always_had_its_data(source):
+        return removals > 0  # one call may have removed any number of keys
+    # A restart or a failover may have cost keys even if the source kept most of its data, as with an outdated
+    # AOF. So count only one key for each call.
     has_replaced_it = took_over_with_data(source, views) and is_superseded(replica, source)
     has_reloaded = history.has_aof_with_data(source) and not was_linked_after_start(replica, source)
     kept_data = has_replaced_it or has_reloaded or is_contained_in(replica, source)
@@ -58,9 +64,18 @@ def _has_always_had_its_data(primary: View) -> bool:
     return loaded_aof or not history.restarted_recently(primary)
 
 
-def _count_removals(stats: Mapping[str, str]) -> int:
-    """Estimate how many keys a server has removed since it started, counting one for each command."""
-    count = sum(to_int(stats.get(counter, "")) for counter in _REMOVAL_COUNTERS)
+def _most_changes(stats: Mapping[str, str]) -> float:
+    """Return the most keys that a server's clients can have changed since it started.
+
+    Unlike the number of calls, this leaves out an idle worker's polls. A save resets the count.
+    """
+    if history.has_saved(stats):
+        return inf
+    return to_int(stats.get("rdb_changes_since_last_save", ""))
+
+
+def _count_removing_calls(stats: Mapping[str, str]) -> int:
+    count = 0
     for field in stats:
         if match := _REMOVING_COMMAND.fullmatch(field):
             count += successful_calls(stats, match[1])

@@ -75,6 +75,15 @@ def restarted_recently(view: View) -> bool:
     return is_recent and len(view.peers) > 1 and not has_exchanged_meet(view)
 
 
+def has_saved(info: Mapping[str, str]) -> bool:
+    """Whether a server has saved an RDB file since it started, given the fields of its INFO."""
+    clock = to_int(info.get("server_time_usec", "")) // 10**6
+    started = clock - to_int(info.get("uptime_in_seconds", ""))
+    # Until the first save, rdb_last_save_time is the time at which the server started. Allow two seconds for
+    # rounding.
+    return to_int(info.get("rdb_last_save_time", "")) > started + 2
+
+
 def has_aof_with_data(primary: View) -> bool:
     """Whether a primary has its data from its own AOF: it has loaded one at its start, or rewritten it."""
     has_aof = primary.info.get("aof_enabled") == "1" and to_int(primary.info.get("aof_base_size", "")) > 0

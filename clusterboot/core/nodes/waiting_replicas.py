@@ -121,13 +121,8 @@ def is_unchanged_since_load(view: View) -> bool:
 
     A save resets the server's count of writes, so this is False once it has saved.
     """
-    clock = to_int(view.info.get("server_time_usec", "")) // 10**6
-    started = clock - view.uptime
-    # Until the first save, rdb_last_save_time is the time at which the server started. Allow two seconds for
-    # rounding.
-    never_saved = to_int(view.info.get("rdb_last_save_time", "")) <= started + 2
     no_writes = view.info.get("rdb_changes_since_last_save") == "0"
-    return never_saved and no_writes and not history.was_promoted(view)
+    return no_writes and not history.has_saved(view.info) and not history.was_promoted(view)
 
 
 def is_contained_in(replica: View, source: View) -> bool:

@@ -19,6 +19,8 @@ from clusterboot.errors import Kind, Problem, warning
 
 # With fewer keys than this in a shard of the same size, an empty shard can be chance.
 _MIN_EXPECTED_KEYS = 5
+# The size of a replicated DEL command for a key with a long name.
+_MAX_DEL_BYTES = 300
 
 
 def lossy_restart_warnings(views: Views) -> Iterator[Problem]:
@@ -47,8 +49,8 @@ def lossy_restart_warnings(views: Views) -> Iterator[Problem]:
 def _has_overwritten_a_replica(primary: View, views: Views) -> bool:
     """Whether a primary has restarted from an RDB file, and no replica could continue from that file.
 
-    A clean shutdown waits for the replicas and then saves, so they continue with a partial sync. After a
-    crash, they are ahead of the file and need a full sync. Redis 6.2 needs one after every restart, but it
+    A clean shutdown waits for the replicas and then saves, so they can continue with a partial sync. After
+    a crash, they are ahead of the file and need a full sync. Redis 6.2 needs one after every restart, but it
     also has no second replication ID after a restart, so it never counts.
     """
     info = primary.info
@@ -56,7 +58,13 @@ def _has_overwritten_a_replica(primary: View, views: Views) -> bool:
     has_never_replicated = info.get("total_net_repl_input_bytes") == "0"
     if not (restarted_recently(primary) and has_loaded_history and has_never_replicated):
         return False
-    if info.get("aof_enabled") == "1" or info.get("sync_partial_ok") != "0":
+    had_only_full_syncs = info.get("sync_partial_ok") == "0" and to_int(info.get("sync_full", "")) > 0
+    if info.get("aof_enabled") == "1" or not had_only_full_syncs:
+        return False
+    # The keys that expired while it was down are deleted through the backlog. If they overflow it, even a
+    # clean restart ends in a full sync.
+    deletion_bytes = _MAX_DEL_BYTES * to_int(info.get("rdb_last_load_keys_expired", ""))
+    if deletion_bytes > to_int(info.get("repl_backlog_size", "")):
         return False
     # A replica that has restarted too may need a full sync for its own reasons.
     replicas = [view for view in views.values() if view.me.primary_id == primary.id]

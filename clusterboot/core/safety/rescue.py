@@ -252,14 +252,14 @@ def _election_problems(
     still_answers = any(primary.id in alive_ids and primary.line.ip for primary in gone)
     if not successors or still_answers:
         return
-    can_elect = has_majority(views, gone=len(gone))
+    has_quorum = has_majority(views, gone=len(gone))
     stuck = []  # the gone primaries that have a successor, but will not fail over
     for primary in gone:
         if primary.successor is None:
             continue
         # A node without an address is never flagged as failed.
         can_be_flagged = "noaddr" not in primary.line.flags
-        will_fail_over = can_elect and can_be_flagged and is_electable(primary.successor, views)
+        will_fail_over = has_quorum and can_be_flagged and is_electable(primary.successor, views)
         if not will_fail_over:
             stuck.append(primary)
     if not stuck:
@@ -269,7 +269,7 @@ def _election_problems(
             yield _failover_pending_problem(replaceable, list(successors.values()))
         return
     first_successor = successors[stuck[0].id]
-    if can_elect:
+    if has_quorum:
         to_replace = stuck
         obstacle = _election_obstacle(first_successor, views)
         reason = f"{first_successor.name} cannot be elected as its replacement, because {obstacle}"

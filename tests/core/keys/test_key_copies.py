@@ -85,7 +85,9 @@ async def test_what_clients_deleted_while_a_replica_was_away_is_not_lost(written
 
 
 @pytest.mark.parametrize("queued", ["", "uvw"], ids=["drained", "turned over"])
-@pytest.mark.parametrize(("stats", "lost"), [("cmdstat_del:calls=3", 0), ("", 3)])
+@pytest.mark.parametrize(
+    ("stats", "lost"), [("cmdstat_del:calls=3\nrdb_changes_since_last_save:3", 0), ("", 3)]
+)
 async def test_jobs_that_clients_finished_while_a_replica_was_away_are_not_lost(queued, stats, lost) -> None:
     asked = Keys({"a": {5: queued}, "b": {1: "xyz"}}, stats=stats)
     world = shard(master_link_down_since_seconds="-1", uptime_in_seconds="3", master_replid="new")

@@ -33,13 +33,12 @@ WAITING = {
 }
 CUT_OFF_FOR_HOURS = WAITING | {"master_link_down_since_seconds": "7200"}
 # The primary's statistics.
-ONE_DEL = {"cmdstat_del": "calls=1"}
-ENOUGH = {
-    "cmdstat_unlink": "calls=40",
-    "cmdstat_rpop": "calls=30",
-    "expired_keys": "20",
-    "evicted_keys": "10",
-}
+CHANGED = {"rdb_changes_since_last_save": "100"}
+ONE_DEL = CHANGED | {"cmdstat_del": "calls=1"}
+ENOUGH = CHANGED | {"cmdstat_unlink": "calls=40", "cmdstat_rpop": "calls=30", "expired_keys": "30"}
+IDLE_POLLS = {"rdb_changes_since_last_save": "99", "cmdstat_rpop": "calls=9999"}
+SAVED = {"server_time_usec": "9000000000", "uptime_in_seconds": "60", "rdb_last_save_time": "8990"}
+RESET = {"cmdstat_config|resetstat": "calls=1"}
 
 
 def shard(primary, replica):
@@ -65,7 +64,9 @@ def is_explained(views, stats, source="p1"):
     [
         pytest.param(OLD, REBOOTED, ONE_DEL, True, id="the primary never stopped"),
         pytest.param(OLD, CUT_OFF_FOR_HOURS, ONE_DEL, True, id="their history has expired"),
-        pytest.param(OLD, REBOOTED, {"cmdstat_set": "calls=999"}, False, id="but has removed nothing"),
+        pytest.param(
+            OLD, REBOOTED, CHANGED | {"cmdstat_set": "calls=999"}, False, id="but has removed nothing"
+        ),
         pytest.param(OLD, REBOOTED, {}, False, id="or hides its statistics"),
         pytest.param(OLD, REBOOTED, ENOUGH | {"cmdstat_flushall": "calls=1"}, False, id="FLUSHALL"),
         pytest.param(OLD, REBOOTED, ENOUGH | {"cmdstat_flushdb": "calls=1"}, False, id="FLUSHDB"),
@@ -73,6 +74,10 @@ def is_explained(views, stats, source="p1"):
         pytest.param(
             OLD, REBOOTED, ENOUGH | {"cmdstat_flushall": "calls=0"}, True, id="a forbidden FLUSHALL"
         ),
+        pytest.param(OLD, REBOOTED, ONE_DEL | RESET, False, id="a flush would not show"),
+        pytest.param(OLD, REBOOTED, {"evicted_keys": "100"}, True, id="eviction"),
+        pytest.param(FROM_AOF, REBOOTED, IDLE_POLLS, False, id="its workers only poll"),
+        pytest.param(FROM_AOF, REBOOTED, IDLE_POLLS | SAVED, True, id="a save has reset its changes"),
         pytest.param(RESTARTED, REBOOTED, ENOUGH, False, id="it has restarted without an AOF"),
         pytest.param(FROM_AOF | {"aof_base_size": "0"}, WAITING, ENOUGH, False, id="it found none"),
         pytest.param(FROM_AOF, REBOOTED, ONE_DEL, True, id="it has loaded one"),

@@ -84,7 +84,10 @@ OLD_FILE = {
     "second_repl_offset": "61",
     "total_net_repl_input_bytes": "0",
     "sync_partial_ok": "0",
+    "sync_full": "1",
+    "repl_backlog_size": "1048576",
 }
+OVERFLOW = {"rdb_last_load_keys_expired": "300", "repl_backlog_size": "16384"}
 
 
 @pytest.mark.parametrize(
@@ -93,6 +96,8 @@ OLD_FILE = {
         pytest.param({}, {}, 100, True, id="a crash"),
         pytest.param({"sync_partial_ok": "1"}, {}, 100, False, id="a clean restart"),
         pytest.param({"second_repl_offset": "-1"}, {}, 100, False, id="Redis 6.2, or no replica back then"),
+        pytest.param({"sync_full": "0"}, {}, 100, False, id="and CONFIG RESETSTAT"),
+        pytest.param(OVERFLOW, {}, 100, False, id="or expired keys that overflow the backlog"),
         pytest.param({"aof_enabled": "1"}, {}, 100, False, id="an AOF"),
         pytest.param({"total_net_repl_input_bytes": "9"}, {}, 100, False, id="a promotion"),
         pytest.param({"uptime_in_seconds": "3600"}, {}, 100, False, id="an hour later"),
