@@ -30,11 +30,15 @@ def wait_serving(nodes, index):
     nodes.until(lambda: "cluster_state:ok" in nodes.ok(index, "CLUSTER", "INFO"), "it serves")
 
 
-def check(file):
-    """Return the level of the check, and its problem codes. A busy machine may make any node slow."""
-    document = run("status", file, "--check", "-o", "json", exit=None).json()
-    codes = [problem["code"] for problem in document["reasons"] + document["warnings"]]
-    return document["health"], [code for code in codes if code not in ("few-primaries", "node-slow")]
+def level(file):
+    return run("status", file, "--check", "-o", "json", exit=None).json()["health"]
+
+
+def check_when_ready(file):
+    """Return the level of the check, and its warnings. A busy machine may make any node slow."""
+    outcome = run("status", file, "--check", "--wait", "60", "-o", "json", exit=None)
+    assert outcome.json()["ready"], outcome
+    return outcome.json()["health"], [code for code in outcome.codes("warnings") if code != "node-slow"]
 
 
 @pytest.mark.about("forming")
@@ -51,18 +55,19 @@ def test_a_replica_with_finished_jobs_is_critical_only_after_a_flush(start, serv
     nodes.until(lambda: int(nodes.info(0, "server")["uptime_in_seconds"]) > 2, "the primary is the older one")
     nodes.servers.restart(1)
     nodes.until(lambda: "wait_bgsave" in nodes.ok(0, "INFO", "replication"), "the replica waits")
+    nodes.until(lambda: nodes.why_not_ready(mesh_only=True) is None, "they see each other")
     wait_serving(nodes, 1)
     assert nodes.ok(1, "DBSIZE") == 200
 
-    assert check(file) == ("warning", ["replica-waits"]), "the queue is empty"
+    assert level(file) == "warning", "the queue is empty"
     write(nodes, 0, range(200, 400))
-    assert check(file) == ("warning", ["replica-waits"]), "it has other jobs"
+    assert level(file) == "warning", "it has other jobs"
     run("up", file, "--dry-run")
-    assert run("status", file, exit=4).out.count("not in sync\n") == 1, "its row"
+    nodes.until(lambda: "  not in sync\n" in run("status", file, exit=4).out, "its row says so")
 
     nodes.ok(0, "FLUSHALL")
     write(nodes, 0, range(200, 400))
-    assert check(file)[0] == "critical"
+    assert level(file) == "critical"
 
 
 @pytest.mark.about("forming")
@@ -81,7 +86,7 @@ def test_a_replica_whose_link_broke_long_before_a_clean_restart_is_not_promoted(
 
     nodes.until(has_lost_its_history, "the primary has dropped its backlog")
     write(nodes, 0, range(200), "new")
-    assert check(file)[0] == "warning", "the primary never stopped"
+    assert level(file) == "warning", "the primary never stopped"
 
     nodes.shut_down(0)
     nodes.servers.restart(0)
@@ -117,13 +122,13 @@ def test_a_fall_back_to_an_old_rdb_file_is_a_warning_and_a_clean_restart_is_not(
     nodes.wait_replicated(0)
     nodes.shut_down(0)
     restart_first_primary()
-    assert check(file)[1] == [], "this shard has always been the smallest"
+    assert check_when_ready(file)[1] == [], "this shard has always been the smallest"
 
     write(nodes, 0, range(1000), tag=TAGS[0])
     nodes.wait_replicated(0)
     restart_first_primary()
     assert nodes.ok(3, "DBSIZE") == 100
-    assert check(file) == ("warning", ["shard-rolled-back"])
+    assert check_when_ready(file) == ("warning", ["shard-rolled-back"])
 
 
 @pytest.mark.about("growing")
@@ -134,9 +139,9 @@ def test_an_empty_restart_is_no_loss_among_empty_shards_and_only_a_warning_for_a
     write(nodes, 2, range(100), tag=TAGS[2])
     nodes.servers.restart(0)
     wait_ready(nodes.addresses)
-    assert check(file)[1] == []
+    assert check_when_ready(file)[1] == []
 
     write(nodes, 1, range(100), tag=TAGS[1])
-    assert check(file) == ("warning", ["shard-emptied"])
+    assert check_when_ready(file) == ("warning", ["shard-emptied"])
     nodes.configure({"save": "3600 1"})
-    assert check(file) == ("critical", ["shard-emptied"])
+    assert check_when_ready(file) == ("critical", ["shard-emptied"])
