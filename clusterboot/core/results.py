@@ -217,7 +217,7 @@ class StatusResult(NamedTuple):
     nodes: tuple[NodeRow, ...]
     warnings: tuple[Problem, ...] = ()
     service: Service | None = None  # None if the slots were not checked
-    run_is_active: bool = False  # whether a `roll` or `up --rebalance` is changing the cluster
+    other_run: Problem | None = None  # the warning about an active `roll` or `up --rebalance`
 
     @property
     def health(self) -> Health:
@@ -225,7 +225,7 @@ class StatusResult(NamedTuple):
         from clusterboot.core.diagnosis.health import Service, health_of
 
         service = self.service or Service("unknown", "the slots were not checked")
-        return health_of(service, self.verdict.reasons, self.warnings, run_is_active=self.run_is_active)
+        return health_of(service, self.verdict.reasons, self.warnings, self.other_run)
 
     @property
     def ready(self) -> bool:

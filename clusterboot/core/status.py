@@ -242,7 +242,7 @@ async def _with_other_run(result: StatusResult, fleet: Asker, views: Views) -> S
     other_run = await other_run_warning(fleet, views, problems)
     if other_run is None:
         return result
-    return result._replace(warnings=(other_run, *beside_other_run(result.warnings)), run_is_active=True)
+    return result._replace(warnings=(other_run, *beside_other_run(result.warnings)), other_run=other_run)
 
 
 async def _with_activity(result: StatusResult, fleet: Asker, look: Look, until: float) -> StatusResult:

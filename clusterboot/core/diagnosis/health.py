@@ -117,13 +117,19 @@ def faults_among(warnings: Iterable[Problem]) -> list[Problem]:
 
 
 def health_of(
-    service: Service, reasons: Sequence[Problem], warnings: Sequence[Problem], *, run_is_active: bool = False
+    service: Service,
+    reasons: Sequence[Problem],
+    warnings: Sequence[Problem],
+    other_run: Problem | None = None,
 ) -> Health:
-    """Return the health, given the reasons why the cluster is not Ready and the warnings about it."""
+    """Return the health, given the reasons why the cluster is not Ready and the warnings about it.
+
+    `other_run` is the warning about an active `roll` or `up --rebalance`, and is also among the `warnings`.
+    """
     faults = [problem for problem in faults_among(warnings) if problem.lasting is not Lasting.BY_DESIGN]
     health = _health_with(service, reasons, problems=(*reasons, *faults))
-    if run_is_active:
-        # The line has room for only one problem, and that is rarely the run itself.
+    if other_run and health.problems[0] != other_run:
+        # The line has room for only one problem, but must always say that the run is active.
         return health._replace(summary=f"{health.summary}, a 'roll' or 'up --rebalance' is running")
     return health
 

@@ -120,10 +120,12 @@ def test_the_line_names_the_cause_of_the_outage_and_stays_one_line():
 def test_the_line_says_that_a_run_is_active_whatever_else_it_reports():
     running = "a 'roll' or 'up --rebalance' is running"
     down = [node_problem("x", "b is down.", "b")]
-    line = check.line(health_of(SERVED, down, [], run_is_active=True))
-    assert line == f"WARNING: all slots served, {running}; b is down. [x]"
+    run = warning("r", "it runs.")
+    assert check.line(health_of(SERVED, [], [run], run)) == "WARNING: all slots served; it runs. [r]"
+    line = check.line(health_of(SERVED, down, [run], run))
+    assert line == f"WARNING: all slots served, {running}; b is down. [x] (and 1 more)"
     risk = [not_ready("y", "", urgency=Urgency.KEYS_IN_DANGER)]
-    assert health_of(SERVED, risk, [], run_is_active=True).summary == f"keys at risk, {running}"
+    assert health_of(SERVED, risk, [run], run).summary == f"keys at risk, {running}"
 
 
 def test_a_pending_failover_is_an_outage_but_no_risk_to_keys():

@@ -127,8 +127,8 @@ def test_two_primaries_are_ok_until_work_is_planned_or_a_replica_dies(start, ser
     assert run("status", file, "--strict", "-o", "json", exit=6).codes("warnings") == ["few-primaries"]
 
     def check_beside_the_run():
+        assert "[rebalance-running]" in run("status", file, "--check", exit=1).out
         running = "WARNING: all slots served, a 'roll' or 'up --rebalance' is running; "
-        assert run("status", file, "--check", exit=1).out.startswith(running)
         nodes.servers.kill(3)
         assert run("status", file, "--check", exit=1).out.startswith(f"{running}{nodes.addresses[3]} cannot")
 
