@@ -16,7 +16,7 @@ from clusterboot.base.command_lines import RERUN_STATUS, STATUS, TAKEOVER, call_
 from clusterboot.base.wording import count_of, duration, inflect, it_or_them, join_few, join_words, with_verb
 from clusterboot.core.nodes.borrowed import BARRIER, SERVE_STALE, SYNC_DELAY, values_to_revert
 from clusterboot.core.nodes.lost_primaries import link_down_seconds, successor_of
-from clusterboot.core.nodes.replication_history import bytes_ahead, was_promoted
+from clusterboot.core.nodes.replication_history import bytes_ahead, restarted_recently, was_promoted
 from clusterboot.core.nodes.views import KeyDifference, View, Views, to_int
 from clusterboot.core.nodes.waiting_replicas import (
     DISKLESS_SYNC,
@@ -82,6 +82,11 @@ class _Shard(NamedTuple):
     def source_is_ahead(self) -> bool:
         """Whether the source had all of the best replica's writes, and has taken more since."""
         return kept_running(self.source, self.best) and bytes_ahead(self.best, self.source) < 0
+
+    @property
+    def source_never_stopped(self) -> bool:
+        """Whether nothing suggests that the source has restarted since the best replica lost its link."""
+        return kept_running(self.source, self.best) and not restarted_recently(self.source)
 
     @property
     def may_undo_deletions(self) -> bool:
@@ -253,6 +258,8 @@ def _emptied_problem(shards: Sequence[_Shard], views: Views) -> Problem:
         advice = f"only to undo that, {advice}"
     elif all(was_promoted(shard.source) for shard in shards):
         event = "has taken over without its data"
+    elif all(shard.source_never_stopped for shard in shards):
+        event = "has been emptied"
     else:
         event = "has started without its data"
     when = _sync_time_phrase(shards[0].source)

@@ -145,6 +145,15 @@ def test_on_redis_6_the_advice_admits_that_a_newer_replica_is_a_guess(version, d
     assert ("no other node has" in problem.hint, "not proven" in problem.hint) == (proven, not proven)
 
 
+@pytest.mark.parametrize(("uptime", "event"), [("86400", "been emptied"), ("60", "started without its data")])
+def test_an_empty_primary_has_started_only_if_it_is_young(uptime, event):
+    world = shards(emptied="a")
+    world["a"].info |= {"uptime_in_seconds": uptime, "master_replid": "own"}
+    world["A"].info |= {"uptime_in_seconds": "3", "master_link_down_since_seconds": "-1"}
+    [problem] = newer_replica_problems(living(world))
+    assert problem.message.startswith(f"a has {event}. A, which still has 9 keys,")
+
+
 def test_extra_keys_on_a_replica_that_is_known_to_be_older_were_deleted() -> None:
     views = waiting(None, replica={"slave_repl_offset": "60"})
     views["A"] = replace(views["A"], shard_keys=1)
