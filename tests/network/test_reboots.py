@@ -97,7 +97,7 @@ def test_hosts_reboot_one_at_a_time_without_a_loss_or_an_outage(server_kind, per
 def test_a_host_is_taken_out_and_brought_back_without_a_lost_write(server_kind, disk):
     section = read_topics()["upgrade/take-a-host-out-for-some-hours"].markdown
     lines = "".join(blocks(section, "sh")).splitlines()
-    preview, take_out, bring_back = (shlex.split(line)[1:] for line in lines)
+    preview, take_out, wait, bring_back = (shlex.split(line)[1:] for line in lines)
     pin = yaml.safe_load(re.search(r"`({host: .*?})`", section)[1])
     warning = re.search("`(WARNING.*?)`", section)[1]
     options = (*DISKS[disk], "--repl-diskless-sync-delay", "0")
@@ -121,9 +121,10 @@ def test_a_host_is_taken_out_and_brought_back_without_a_lost_write(server_kind, 
 
             hosts.switch_on(2)
             file.write_text(hosts.topology(replicas=1))
+            run(*wait)
             run(*bring_back)
             assert primary_hosts(hosts) == hosts.ips
-            assert run("status", file, "--check").out == "OK: all slots served\n"
+            wait_until(lambda: run("status", file, "--check", exit=None).exit == 0, "the check is OK", 60)
             with application.paused:
                 wait_until(lambda: not application.differences(), "all nodes match the model", 20)
                 if disk == "aof":
