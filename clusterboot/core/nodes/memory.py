@@ -100,7 +100,7 @@ def _evictable_keys(view: View) -> int | None:
 
 
 def _can_make_room(view: View) -> bool:
-    """Whether a node will go on taking writes once it is full, by evicting keys."""
+    """Whether a node can evict keys to keep accepting writes once it is full."""
     evictable = _evictable_keys(view)
     return evictable is not None and evictable > _FEW_EVICTABLE * view.key_count
 

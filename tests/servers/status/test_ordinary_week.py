@@ -7,7 +7,7 @@ All slots take writes, except while the test itself has stopped a primary. So th
 - While a `roll` or `up --rebalance` is active, every line but OK names that run.
 - After each step, the check is OK.
 
-A week goes on after a wrong line, and lists them all at the end. `pytest -rP` also shows the right ones.
+The test continues after a wrong line, and lists them all at the end. `pytest -rP` also shows the right ones.
 """
 
 from __future__ import annotations
