@@ -16,7 +16,6 @@ class Cause(Flag):
     NO_ROUTE = auto()
     # The node has accepted a connection but does not reply on it, like a suspended or hung process.
     SILENT = auto()
-    NO_TLS = auto()
     TOO_MANY_CLIENTS = auto()
     BUSY = auto()
     LOADING = auto()
@@ -36,7 +35,7 @@ class Cause(Flag):
     MAYBE_DEAD = UNREACHABLE | SILENT
     # These causes may clear on their own, so waiting is worthwhile. But a permanent mistake, such as a wrong
     # port, can look the same.
-    MAY_CLEAR = MAYBE_DEAD | NO_TLS | TOO_MANY_CLIENTS | BUSY | LOADING
+    MAY_CLEAR = MAYBE_DEAD | TOO_MANY_CLIENTS | BUSY | LOADING
     # The command is not available to this user, or not on this server.
     FORBIDDEN = NO_PERMISSION | UNKNOWN_COMMAND
 
@@ -49,7 +48,6 @@ CAUSE_BY_CODE = {
     "unreachable": Cause.NO_ROUTE,
     "not-answering": Cause.SILENT,
     "answers-slowly": Cause.SILENT,
-    "tls-not-spoken": Cause.NO_TLS,
     "max-clients": Cause.TOO_MANY_CLIENTS,
     "busy": Cause.BUSY,
     "loading": Cause.LOADING,

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING, NamedTuple
 
+from clusterboot.core.nodes.timeouts import tls_forming_seconds
 from clusterboot.core.up.request import StopCommand, UpRequest
 from clusterboot.errors import ClusterbootError, Problem, error_from, usage_error
 from clusterboot.runner.access import Access, TimeLimits, open_fleet
@@ -49,8 +50,12 @@ def check_rebalance(topology: Topology) -> None:
 def new_job(access: Access, limits: TimeLimits, *, rebalance: bool, dry_run: bool) -> UpJob:
     """Return a job with default options.
 
-    If `limits` has no timeout, a rebalance may run for as long as it makes progress.
+    If `limits` has no timeout, a rebalance may run for as long as it makes progress, and many nodes with TLS
+    get more time.
     """
+    if limits.timeout is None and access.topology.tls:
+        tls_seconds = tls_forming_seconds(len(access.topology.nodes)) + limits.wait
+        access.deadline.seconds = max(access.deadline.seconds, tls_seconds)
     job = UpJob(access, rebalance=rebalance, dry_run=dry_run, wait=limits.wait, warnings=access.warnings)
     if not rebalance:
         return job

@@ -30,6 +30,7 @@ from clusterboot.base.deadline import Deadline
 from clusterboot.base.option_names import SETTINGS
 from clusterboot.base.passwords import LOGIN_SETTINGS, mask_password
 from clusterboot.base.wording import count_of, os_error_text
+from clusterboot.core.nodes.timeouts import tls_forming_seconds
 from clusterboot.errors import (
     Kind,
     NodeFailed,
@@ -233,8 +234,10 @@ class ThrowawayCluster:
 
     @property
     def seconds(self) -> float:
-        """The time limit for starting the cluster. By default, a second per node, but at least a minute."""
-        return self.timeout or max(_DEFAULT_SECONDS, len(self.topology.nodes))
+        """The time limit for starting the cluster. The default is that of `up`."""
+        node_count = len(self.topology.nodes)
+        tls_seconds = tls_forming_seconds(node_count) if self.security.uses_tls else 0.0
+        return self.timeout or max(_DEFAULT_SECONDS, node_count, tls_seconds)
 
     @property
     def credentials(self) -> dict[str, Credential]:

@@ -34,6 +34,8 @@ POLL_SECONDS = 0.05
 FAST_POLL_SECONDS = 0.005
 # Seconds to wait for a node's reply.
 ANSWER_SECONDS = 5.0
+# A short wait may need this many round trips: four to connect with TLS and log in, and four for its queries.
+_ROUND_TRIPS_PER_WAIT = 8
 
 T = TypeVar("T")
 
@@ -59,6 +61,10 @@ class Asker(Protocol):
 
     peer_cache: dict[tuple[str, ...], Any]
     tls: Tls | None
+
+    @property
+    def distance(self) -> float:
+        """The round-trip time to the farthest node that has answered, in seconds."""
 
     async def ask(
         self, name: str, *commands: Command, timeout: float = ..., pacing: Pacing | None = ...
@@ -114,6 +120,15 @@ async def ask_atomically(fleet: Asker, name: str, *commands: Command) -> list[Re
 def now() -> float:
     """Return the event loop's time in seconds. All deadlines use this clock."""
     return asyncio.get_running_loop().time()
+
+
+def with_distance(fleet: Asker, seconds: float) -> float:
+    """Return a time limit that leaves distant nodes as much time to answer as `seconds` leaves nearby ones.
+
+    Use this for every limit of a second or two. A request that is canceled also loses its connection, so a
+    limit that is too short for the distance would expire again at every retry.
+    """
+    return seconds + _ROUND_TRIPS_PER_WAIT * fleet.distance
 
 
 async def round_trip_seconds(fleet: Asker, name: str) -> float:

@@ -23,14 +23,14 @@ from clusterboot.base.x509 import Certificate
 from clusterboot.errors import NodeFailed, Problem, UsageError
 from clusterboot.topology import Credential, Node, Tls, Topology
 from clusterboot.wire import failures
-from clusterboot.wire.ask import ANSWER_SECONDS, PING, Pacing, now
+from clusterboot.wire.ask import ANSWER_SECONDS, PING, Pacing, now, with_distance
 from clusterboot.wire.connection import Connection, exchange
 from clusterboot.wire.open_files import raise_nofile_limit
 from clusterboot.wire.pauses import timeout_without_pauses
 from clusterboot.wire.raw import RawConnection
 from clusterboot.wire.replies import Command, Login, Rejected, Reply, hide_secrets, slow_reply_problem
 from clusterboot.wire.resolve import probe_port, resolve
-from clusterboot.wire.tls import read_certificate, tls_context
+from clusterboot.wire.tls import answers_without_tls, read_certificate, tls_context
 from clusterboot.wire.traffic import OnExchange, Recorder
 
 CONNECT_SECONDS = 3.0
@@ -38,6 +38,10 @@ CONNECT_SECONDS = 3.0
 _MIN_IDLE_SECONDS = 1.0
 # The time limit for testing whether a node still listens after it has closed a connection.
 _PROBE_SECONDS = 0.3
+# The time limit for testing whether a node answers without TLS. It allows for a distant node.
+_PLAINTEXT_PROBE_SECONDS = 1.0
+# If even a node's fastest reply took longer than this, the node is busy rather than far away.
+_MAX_DISTANCE_SECONDS = 0.5
 # A node gets this long to answer even if the deadline has passed.
 _MIN_TIMEOUT_SECONDS = 0.05
 # `prefetch` waits at most this many seconds for its replies. That is long enough for nearby nodes.
@@ -60,6 +64,7 @@ class _Link:
         self.password = ""  # empty if the node has no password
         self.answered = False  # whether the node has ever replied
         self.asked_at = 0.0  # the loop time of the last request
+        self.fastest_reply = inf  # in seconds, without the time to connect
         self.parallel_lock = asyncio.Lock()  # held while `ask_parallel` uses the node's extra links
 
     @property
@@ -76,6 +81,7 @@ class _Link:
         link = _Link(self.node)
         link.ip = self.ip
         link.answered = self.answered
+        link.fastest_reply = self.fastest_reply
         return link
 
     def drop(self) -> None:
@@ -115,6 +121,12 @@ class Fleet:
         self._pools: dict[str, list[_Link]] = {}
         self._prefetched: dict[tuple[str, tuple[Command, ...]], asyncio.Task[list[Reply]]] = {}
         self.peer_cache: dict[tuple[str, ...], Any] = {}
+
+    @property
+    def distance(self) -> float:
+        """The round-trip time to the farthest node that has answered, in seconds."""
+        round_trips = [link.fastest_reply for link in self._links.values() if link.answered]
+        return min(max(round_trips, default=0.0), _MAX_DISTANCE_SECONDS)
 
     def add(self, node: Node) -> None:
         """Add a node that is not in the topology. The fleet's `credential` function also supplies its login.
@@ -210,9 +222,10 @@ class Fleet:
         `timeout` is in seconds and applies to each reply, not to the whole pipeline. On a busy machine,
         reading thousands of replies can take longer than `timeout`.
 
-        Connects first if necessary, which may add up to CONNECT_SECONDS. A `Login` in a command becomes AUTH
-        with the named node's credentials. Error replies are `Rejected` values. Raises NodeFailed if the node
-        is unreachable, rejects the credentials or does not answer in time. The next `ask` then reconnects.
+        Connects first if necessary, and each step of that may take CONNECT_SECONDS. A `Login` in a command
+        becomes AUTH with the named node's credentials. Error replies are `Rejected` values. Raises NodeFailed
+        if the node is unreachable, rejects the credentials or does not answer in time. The next `ask` then
+        reconnects.
         """
         prefetched = self._prefetched.pop((name, commands), None)
         if prefetched is None:
@@ -287,7 +300,7 @@ class Fleet:
             recorder = Recorder(self._on_exchange, node=name, commands=commands, clock=now)
         async with link.lock, self._drop_on_failure(link, recorder):
             if not sent:
-                await _drop_if_closed(link)
+                await self._drop_if_closed(link)
             connection = link.connection
             # An open connection does not show that the host is still up, because a dead host closes nothing.
             explain_timeout = failures.stopped_answering_problem
@@ -323,7 +336,29 @@ class Fleet:
             except TimeoutError as timed_out:
                 raise NodeFailed(explain_timeout(link.node, timeout)) from timed_out
             link.answered = True
+            link.fastest_reply = min(link.fastest_reply, now() - link.asked_at)
             return replies
+
+    async def _drop_if_closed(self, link: _Link) -> None:
+        """Drop a connection that the server closed for being idle, so that the caller reconnects.
+
+        A closed connection counts as idle only if the last request was at least 1 s ago (the shortest
+        `timeout` that a server can have), and the port still accepts connections. Any other closed connection
+        stays in `link` on purpose, so that the next command fails and `_explain` reports that the node went
+        down.
+        """
+        if now() - link.asked_at < _MIN_IDLE_SECONDS:
+            return
+        if link.connected:
+            # A busy event loop needs two iterations to notice that the connection is closed.
+            await asyncio.sleep(0)
+            await asyncio.sleep(0)
+        closed_by_server = link.connection is not None and link.connection.closed
+        if not closed_by_server:
+            return
+        port_state = await probe_port(link.ip, link.node.port, with_distance(self, _PROBE_SECONDS))
+        if port_state == "open":
+            link.drop()
 
     async def close(self) -> None:
         """Drop every connection. Never waits and never raises."""
@@ -355,7 +390,7 @@ class Fleet:
             raise
 
     async def _connect(self, link: _Link, recorder: Recorder | None) -> Connection:
-        """Try each address of the node's host in turn, within a total of CONNECT_SECONDS.
+        """Try each address of the node's host in turn. The addresses share CONNECT_SECONDS.
 
         If the node has answered before, the address that was used last comes first. The other addresses of
         the hostname may belong to other servers.
@@ -427,26 +462,42 @@ class Fleet:
     async def _open(
         self, connection: Connection, link: _Link, attempt_seconds: float, total_seconds: float
     ) -> None:
-        """Connect to one address within `attempt_seconds`.
+        """Connect to one address. TCP, TLS and the login each get `attempt_seconds`.
 
         The message for a timeout shows `total_seconds`, which is the limit for all addresses together.
         """
         node = link.node
         try:
-            async with timeout_without_pauses(attempt_seconds, latest=self._deadline_of(link)):
-                await connection.connect()  # type: ignore[no-untyped-call]  # redis-py has no type here
+            async with timeout_without_pauses(attempt_seconds, latest=self._deadline_of(link)) as limit:
+
+                def extend_timeout() -> None:
+                    limit.reschedule(now() + self._cap_timeout(attempt_seconds, link))
+
+                await connection.open(on_step=extend_timeout)
         except TimeoutError as timed_out:
             # Even a suspended server seems to accept connections, because the kernel accepts them.
             if connection.accepted:
                 raise NodeFailed(failures.no_reply_problem(node, total_seconds)) from timed_out
             if connection.handshake_begun:
-                raise NodeFailed(failures.tls_timeout_problem(node, link.ip)) from timed_out
+                raise NodeFailed(await self._explain_no_handshake(link, total_seconds)) from timed_out
             raise NodeFailed(failures.connect_timeout_problem(node, link.ip, total_seconds)) from timed_out
         except ResponseError as error:
             # Do not chain the exception, because a server without AUTH echoes the password in its error.
             text = hide_secrets([link.password], str(error))
             reply = Rejected(text, command="AUTH")
             raise NodeFailed(failures.login_problem(reply, node, link.password)) from None
+
+    async def _explain_no_handshake(self, link: _Link, seconds: float) -> Problem:
+        """Explain a TLS handshake that got no answer within `seconds`.
+
+        A server without TLS mistakes the handshake for the start of a command, and waits for the rest. So
+        only a real command tells it from a slow or stopped server with TLS.
+        """
+        if not link.answered:
+            probe_seconds = max(_PROBE_SECONDS, self._cap_timeout(_PLAINTEXT_PROBE_SECONDS, link))
+            if await answers_without_tls(link.ip, link.node.port, probe_seconds):
+                return failures.no_tls_problem(link.node)
+        return failures.tls_timeout_problem(link.node, link.ip, seconds)
 
     def _fill_in_login(self, command: Command, secrets: set[str]) -> Command:
         """Return a command with its `Login` filled in, and add the password to `secrets`."""
@@ -475,7 +526,7 @@ class Fleet:
         problem = failures.explain_failure(error, link.node, link.ip, self.tls)
         if problem.cause is not Cause.HUNG_UP or is_unix_socket(link.ip):
             return problem
-        port_state = await probe_port(link.ip, link.node.port, _PROBE_SECONDS)
+        port_state = await probe_port(link.ip, link.node.port, with_distance(self, _PROBE_SECONDS))
         if port_state == "refused":
             return failures.server_died_problem(link.node, link.ip)
         was_accepted = link.connection is not None and link.connection.accepted
@@ -519,24 +570,3 @@ def _mark_error_as_seen(task: asyncio.Task[list[Reply]]) -> None:
     """
     if not task.cancelled():
         task.exception()
-
-
-async def _drop_if_closed(link: _Link) -> None:
-    """Drop a connection that the server closed for being idle, so that the caller reconnects.
-
-    A closed connection counts as idle only if the last request was at least 1 s ago (the shortest `timeout`
-    that a server can have), and the port still accepts connections. Any other closed connection stays in
-    `link` on purpose, so that the next command fails and `_explain` reports that the node went down.
-    """
-    if now() - link.asked_at < _MIN_IDLE_SECONDS:
-        return
-    if link.connected:
-        # A busy event loop needs two iterations to notice that the connection is closed.
-        await asyncio.sleep(0)
-        await asyncio.sleep(0)
-    closed_by_server = link.connection is not None and link.connection.closed
-    if not closed_by_server:
-        return
-    port_state = await probe_port(link.ip, link.node.port, _PROBE_SECONDS)
-    if port_state == "open":
-        link.drop()

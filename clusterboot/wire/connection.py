@@ -64,7 +64,7 @@ _USER_DATA_COMMANDS = {
 
 
 class Connection(AbstractConnection):
-    """A connection that never retries and closes without waiting. `connect` opens it and sends AUTH."""
+    """A connection that never retries and closes without waiting. `open` connects it and sends AUTH."""
 
     def __init__(
         self, ip: str, port: int, username: str | None, password: str | None, tls: dict[str, Any]
@@ -91,6 +91,12 @@ class Connection(AbstractConnection):
         self._tls = tls
         self.handshake_begun = False  # whether TCP has connected and the TLS handshake has started
         self.accepted = False  # whether the stream has opened, including any TLS handshake
+        self._on_step: Callable[[], None] = lambda: None
+
+    async def open(self, on_step: Callable[[], None]) -> None:
+        """Connect and log in. `on_step` is called after the TCP handshake, and after any TLS handshake."""
+        self._on_step = on_step
+        await self.connect()  # type: ignore[no-untyped-call]  # redis-py has no type here
 
     async def _connect(self) -> None:
         if is_unix_socket(self._ip):
@@ -100,12 +106,14 @@ class Connection(AbstractConnection):
             # The caller limits the time of both steps, so asyncio's own handshake timeout is turned off.
             tcp = await _connected_socket(self._ip, self._port)
             self.handshake_begun = True
+            self._on_step()
             self.streams = await asyncio.open_connection(sock=tcp, ssl_handshake_timeout=inf, **self._tls)
         else:
             self.streams = await asyncio.open_connection(self._ip, self._port)
         self._reader, self._writer = self.streams
         self._replies = ReplyReader(self._reader)
         self.accepted = True
+        self._on_step()
 
     def _host_error(self) -> str:
         return f"{self._ip}:{self._port}"

@@ -109,8 +109,7 @@ def _handshake_problem(error: ssl.SSLError, node: Node, tls: Tls | None) -> Prob
     reason = error.reason or ""
     cert = tls.cert if tls else None
     if reason in ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE", "PACKET_LENGTH_TOO_LONG"):
-        hint = "remove 'tls' from the topology, or use the server's tls-port"
-        return _problem("tls-not-spoken", "does not use TLS.", node, hint, ip=_ADDRESS_WITHOUT_IP)
+        return no_tls_problem(node)
     if _is_version_mismatch(reason):
         minimum_note = ""
         if tls and tls.min_version:
@@ -264,13 +263,17 @@ def stopped_answering_problem(node: Node, seconds: float) -> Problem:
     return _problem("not-answering", text, node, hint)
 
 
-def tls_timeout_problem(node: Node, ip: str) -> Problem:
-    """Return the problem for a node that accepts connections but does not answer the TLS handshake."""
-    hint = (
-        "remove 'tls' from the topology, use the server's tls-port, or check whether the process is stopped"
-    )
-    text = "accepts connections but does not answer the TLS handshake."
-    return _problem("tls-not-spoken", text, node, hint, ip)
+def no_tls_problem(node: Node) -> Problem:
+    """Return the problem for a node that has answered without TLS, although the topology has `tls`."""
+    hint = "remove 'tls' from the topology, or use the server's tls-port"
+    return _problem("tls-not-spoken", "does not use TLS.", node, hint, ip=_ADDRESS_WITHOUT_IP)
+
+
+def tls_timeout_problem(node: Node, ip: str, seconds: float) -> Problem:
+    """Return the problem for a node that accepts connections, but answers neither with TLS nor without."""
+    hint = _with_timeout_hint(PROCESS_HINT, seconds)
+    text = f"accepts connections but did not finish the TLS handshake within {_format_seconds(seconds)}."
+    return _problem("not-answering", text, node, hint, ip)
 
 
 def all_addresses_problem(node: Node, problems: Mapping[str, Problem]) -> Problem:

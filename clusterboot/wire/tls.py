@@ -11,6 +11,7 @@ import ssl
 import sys
 from base64 import b64decode
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from pathlib import Path
 
 from clusterboot.base.x509 import Certificate, parse_certificate
@@ -162,3 +163,16 @@ def _parse_chain(chain: Iterable[bytes]) -> list[Certificate]:
         return [parse_certificate(der) for der in chain]
     except ValueError:
         return []
+
+
+async def answers_without_tls(ip: str, port: int, seconds: float) -> bool:
+    """Return whether a server replies to a plaintext PING within `seconds`. An error reply counts too."""
+    with suppress(OSError):  # including TimeoutError
+        async with asyncio.timeout(seconds):
+            reader, writer = await asyncio.open_connection(ip, port)
+            try:
+                writer.write(b"PING\r\n")
+                return await reader.read(1) in (b"+", b"-")
+            finally:
+                writer.transport.abort()
+    return False

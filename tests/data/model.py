@@ -190,6 +190,7 @@ class KeyFleet:
 
     def __init__(self, world: KeyWorld) -> None:
         self.peer_cache: dict[tuple[str, ...], Any] = {}
+        self.distance = 0.0
         self._world = world
         self._aliases: dict[str, str] = {}
 

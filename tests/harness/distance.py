@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
+import time
 from collections.abc import Sequence
 from concurrent.futures import Future
 from contextlib import AsyncExitStack, closing, suppress
@@ -14,6 +15,7 @@ class Distance:
     """Within the block, `addresses` lead to the `servers`, with a round trip of `seconds`.
 
     `round_trips` is the longest chain of requests in which each was sent after the reply to the one before.
+    `connections` counts the connections. Opening one takes a round trip.
     """
 
     def __init__(self, servers: Sequence[str], seconds: float, ports: Sequence[int] = ()) -> None:
@@ -21,6 +23,7 @@ class Distance:
         self._servers, self._one_way = servers, seconds / 2
         self._ports = ports or [0] * len(servers)
         self.round_trips = 0
+        self.connections = 0
 
     def __enter__(self) -> Distance:
         listening: Future[list[str]] = Future()
@@ -32,6 +35,10 @@ class Distance:
     def __exit__(self, *exc: object) -> None:
         self._loop.call_soon_threadsafe(self._stop.set)
         self._thread.join()
+
+    def stall(self, seconds: float) -> None:
+        """Hold back all data for `seconds`, from now on. Returns at once."""
+        self._loop.call_soon_threadsafe(time.sleep, seconds)
 
     async def _serve(self, listening: Future[list[str]]) -> None:
         self._loop, self._stop = asyncio.get_running_loop(), asyncio.Event()
@@ -66,5 +73,7 @@ class Distance:
                 await asyncio.sleep(self._one_way)
 
         with closing(client), suppress(OSError, asyncio.CancelledError):
+            self.connections += 1
+            await asyncio.sleep(2 * self._one_way)
             replies, node = await asyncio.open_connection(*server.split(":"))
             await asyncio.gather(forward(requests, node), forward(replies, client))

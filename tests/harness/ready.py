@@ -10,6 +10,7 @@ from __future__ import annotations
 import time
 from collections.abc import Sequence
 from contextlib import ExitStack
+from ssl import SSLContext
 
 from tests.harness.resp import Connection, Error
 
@@ -27,6 +28,7 @@ def why_not_ready(
     password: str | None = None,
     timeout: float = 2.0,
     away: str | None = None,
+    tls: SSLContext | None = None,
 ) -> str | None:
     """Return None if the nodes are Ready (with `mesh_only`, a full mesh), or the first reason why not.
 
@@ -38,7 +40,7 @@ def why_not_ready(
         try:
             connections = {}
             for address in addresses:
-                connection = Connection(address, timeout=timeout, password=password)
+                connection = Connection(address, timeout=timeout, password=password, tls=tls)
                 connections[address] = stack.enter_context(connection)
             # Send all queries before reading the first reply, so the replies show nearly the same moment.
             for address in connections:

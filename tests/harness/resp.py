@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import socket
 from collections.abc import Sequence
+from ssl import SSLContext
 from typing import Any, BinaryIO
 
 
@@ -31,12 +32,20 @@ class Connection:
     """
 
     def __init__(
-        self, address: str, *, timeout: float = 5.0, password: str | None = None, raw: bool = False
+        self,
+        address: str,
+        *,
+        timeout: float = 5.0,
+        password: str | None = None,
+        raw: bool = False,
+        tls: SSLContext | None = None,
     ) -> None:
         self._raw = raw
         host, _, port = address.rpartition(":")
         self.socket = socket.create_connection((host.strip("[]"), int(port)), timeout)
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        if tls is not None:
+            self.socket = tls.wrap_socket(self.socket, server_hostname=host)
         self.stream: BinaryIO = self.socket.makefile("rb")
         if password is not None:
             self.send("AUTH", password)

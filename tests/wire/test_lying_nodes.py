@@ -184,6 +184,7 @@ def _judge(lines: list[str], cluster: dict[str, str], info: dict[str, str]) -> N
 
         def __init__(self) -> None:
             self.peer_cache: dict[Any, Any] = {}
+            self.distance = 0.0
 
         def ip(self, name: str) -> str:
             return "127.0.0.1"

@@ -64,7 +64,10 @@ def run(
     keep_logs: Annotated[
         Path | None, option("--keep-logs", "Copy the server logs to DIR if the run fails.", "DIR")
     ] = None,
-    timeout: Annotated[float | None, timeout_option("Timeout for forming the cluster.")] = None,
+    timeout: Annotated[
+        float | None,
+        timeout_option("Timeout for forming the cluster.", more=", and more for many nodes with TLS"),
+    ] = None,
     user_command: Sequence[str] = (),
 ) -> int:
     """Run a command against a throwaway cluster.

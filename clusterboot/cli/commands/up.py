@@ -92,7 +92,8 @@ def up(
         float | None,
         timeout_option(
             "Timeout for the run.",
-            more=", plus --wait. With --rebalance, the default timeout restarts whenever there is progress",
+            more=", and more for many nodes with TLS, plus --wait. With --rebalance, the default timeout "
+            "restarts whenever there is progress",
         ),
     ] = None,
     ask_pass: parameters.AskPass = False,

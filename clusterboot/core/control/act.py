@@ -14,7 +14,7 @@ from clusterboot.core.nodes.views import View, group_pairs
 from clusterboot.core.plan import steps
 from clusterboot.errors import NodeFailed, Problem
 from clusterboot.events import Reporter, StepDone
-from clusterboot.wire.ask import Asker
+from clusterboot.wire.ask import ANSWER_SECONDS, Asker
 from clusterboot.wire.replies import Command, Rejected, explain_reply
 
 # Max commands per pipeline. The node that sends all MEETs in a 1,000-node cluster needs ten pipelines.
@@ -81,6 +81,7 @@ class Actor:
         again: bool = False,
         extra: bool = False,
         then: Sequence[Command] = (),
+        timeout: float = ANSWER_SECONDS,
     ) -> set[steps.CommandStep]:
         """Send a plan's steps; return those that were rejected for a transient reason.
 
@@ -102,7 +103,7 @@ class Actor:
                 batch = planned[start : start + _MAX_PIPELINED]
                 try:
                     commands = [command_for(step, views) for step in batch]
-                    replies = await self._fleet.ask(node, *commands, *then)
+                    replies = await self._fleet.ask(node, *commands, *then, timeout=timeout)
                 except NodeFailed as error:
                     self.unreachable[node] = error.problems[0]
                     return

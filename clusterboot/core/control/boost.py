@@ -28,7 +28,16 @@ from clusterboot.core.nodes.borrowed import BARRIER, DISKLESS_LOAD, NODE_TIMEOUT
 from clusterboot.core.nodes.views import View, Views, to_int
 from clusterboot.core.results import BoostReport
 from clusterboot.errors import NodeFailed, Problem
-from clusterboot.wire.ask import CLUSTER_INFO, FAST_POLL_SECONDS, Asker, as_text, now, poll_while
+from clusterboot.wire.ask import (
+    ANSWER_SECONDS,
+    CLUSTER_INFO,
+    FAST_POLL_SECONDS,
+    Asker,
+    as_text,
+    now,
+    poll_while,
+    with_distance,
+)
 
 # Max seconds for `skip` to revert settings in a live cluster, if an interrupted run left them lowered.
 _EARLY_REVERT_SECONDS = 5.0
@@ -59,7 +68,7 @@ class Boost:
 
     def __init__(self, fleet: Asker, names: Iterable[str], helper: Helper | None = None) -> None:
         """Without a `helper`, the settings stay lowered if this run is killed, until the next run."""
-        self._fleet = fleet
+        self.fleet = fleet
         self._names = tuple(names)
         self._helper = helper
         self._configurator = Configurator(fleet)
@@ -73,8 +82,8 @@ class Boost:
         self._left_lowered: dict[str, bool] = {}
         self._reverted: set[str] = set()
         self._low_values: dict[str, str] = {}  # the values of the lowered timers
-        # The high timeout for large or busy clusters, or 0 if none is in use. A node gets this timeout even
-        # if its original timeout is lower.
+        # The high timeout for large, busy or TLS clusters, or 0 if none is in use. A node gets this timeout
+        # even if its original timeout is lower.
         self.high_timeout_ms = 0
         self._too_low: set[str] = set()  # nodes whose timeout may be below `high_timeout_ms`
         self._last_timeout: dict[str, str] = {}  # the timeout last set on each node
@@ -110,20 +119,23 @@ class Boost:
             return f"cannot start the helper process: {error.strerror or error}"
         return None
 
-    async def lower(self, views: Mapping[str, View], *, linking: bool = True) -> float:
+    async def lower(
+        self, views: Mapping[str, View], *, linking: bool = True, tls_link_seconds: float = 0.0
+    ) -> float:
         """Lower the timers on all nodes; return the node timeout now in effect, in seconds.
 
         A node that rejects the change keeps its original values and is named in the report. `linking` means
         that the nodes are about to open links to each other. Only then may they need a high timeout.
+        For `tls_link_seconds`, see `timeouts.first_timeout`.
         """
         reason = await self._start_helper()
         if reason:
             self._reason = reason
             return max(view.node_timeout for view in views.values())
         linking_count = len(views) if linking else 0
-        self._low_values = borrowed.boost_settings(linking_count)
-        self.high_timeout_ms = timeouts.high_timeout(linking_count)
+        self._low_values = borrowed.boost_settings(linking_count, tls_link_seconds)
         timeout_ms = int(self._low_values[NODE_TIMEOUT])
+        self.high_timeout_ms = timeout_ms if timeouts.is_high(timeout_ms) else 0
         start = now()
 
         async def lower_node(view: View) -> tuple[float, float]:
@@ -235,10 +247,13 @@ class Boost:
     async def relax_timeouts(self) -> float | None:
         """Quadruple the low timeouts, because a low timeout makes nodes lose links if they are short of CPU.
 
-        Returns the resulting node timeout in seconds, or None if no timeout was low.
+        Returns the resulting node timeout in seconds, or None if no timeout was raised.
         """
-        if self.high_timeout_ms:
+        if self.high_timeout_ms >= timeouts.BUSY_TIMEOUT_MS:
             return None
+        if self.high_timeout_ms:  # it was chosen for the cost of TLS, and has turned out to be too low
+            await self.adapt_timeouts(answer_seconds=inf, away=())
+            return self.high_timeout_ms / 1000
         current_ms = int(self._low_values.get(NODE_TIMEOUT, "0"))
         relaxed_ms = timeouts.relaxed_timeout(current_ms)
         below_original = []
@@ -283,9 +298,10 @@ class Boost:
         """
         original_ms = to_int(self._borrowed[name][NODE_TIMEOUT])
         lowered_ms = await self._set_timeout(name, borrowed.REJOIN_TIMEOUT_MS)
+        reply_seconds = with_distance(self.fleet, _REJOIN_WAIT_SECONDS)
 
         async def is_down() -> bool:
-            [reply] = await self._fleet.ask(name, CLUSTER_INFO, timeout=_REJOIN_WAIT_SECONDS)
+            [reply] = await self.fleet.ask(name, CLUSTER_INFO, timeout=reply_seconds)
             return "cluster_state:ok" not in as_text(reply)
 
         with suppress(NodeFailed):
@@ -404,8 +420,8 @@ class Boost:
         """
         originals = {name: self._borrowed[name] for name in names if name in self._borrowed}
         if originals:
-            reverter = Reverter(self._fleet, names=originals.keys(), lowered=originals, after_sync=after_sync)
-            await self._revert(reverter)
+            reverter = Reverter(self.fleet, names=originals.keys(), lowered=originals, after_sync=after_sync)
+            await self._revert(reverter, retry_seconds=ANSWER_SECONDS)
 
     async def revert(self) -> bool:
         """Revert everything, waiting for nodes that do not answer. The caller sets the time limit.
@@ -417,7 +433,7 @@ class Boost:
         await self._revert(reverter, retry_seconds=inf)
         return not reverter.waited
 
-    async def _revert(self, reverter: Reverter, retry_seconds: float = 0.0) -> None:
+    async def _revert(self, reverter: Reverter, retry_seconds: float) -> None:
         await reverter.run(retry_seconds=retry_seconds)
         self.finish_revert(reverter)
         if self.revert_problem is not None:
@@ -427,7 +443,7 @@ class Boost:
         """Return a `Reverter` for all nodes that may need reverting, even those outside the topology."""
         names = [*self._names, *self._borrowed, *self._left_lowered]
         unique_names = dict.fromkeys(names)  # unlike a set, this keeps the order
-        return Reverter(self._fleet, unique_names, lowered=self._lowered | self._borrowed)
+        return Reverter(self.fleet, unique_names, lowered=self._lowered | self._borrowed)
 
     def finish_revert(self, reverter: Reverter) -> None:
         """Record which nodes are reverted and which are not. Stop the helper once all nodes are reverted."""

@@ -8,9 +8,10 @@ from contextlib import asynccontextmanager, contextmanager
 
 from clusterboot.core.control.boost import Boost
 from clusterboot.errors import ClusterbootError, Exit, Interrupted
-from clusterboot.wire.ask import finish_tasks
+from clusterboot.wire.ask import finish_tasks, with_distance
 
-# Max seconds for reverting settings when a run stops early. After that, the helper process takes over.
+# Max seconds for reverting settings on nearby nodes when a run stops early. After that, the helper process
+# takes over.
 GRACE_SECONDS = 1.6
 # Max seconds of the grace period to wait for a stable cluster before the timeouts are reverted.
 _STABLE_WAIT_SECONDS = 1.0
@@ -81,7 +82,7 @@ async def revert_within_grace(boost: Boost) -> None:
         return
     reverter = boost.reverter()
     reverting = asyncio.ensure_future(reverter.run(stable_wait=_STABLE_WAIT_SECONDS))
-    cancellation = await finish_tasks([reverting], GRACE_SECONDS)
+    cancellation = await finish_tasks([reverting], with_distance(boost.fleet, GRACE_SECONDS))
     boost.finish_revert(reverter)
     if cancellation is not None:
         raise with_revert_problem(boost, cancellation)

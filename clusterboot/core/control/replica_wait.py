@@ -14,7 +14,7 @@ from clusterboot.core.nodes.saves import sync_progress
 from clusterboot.core.nodes.views import Peer, View, Views, to_int
 from clusterboot.errors import NodeFailed, Problem, node_problem
 from clusterboot.wire import ask
-from clusterboot.wire.ask import FAST_POLL_SECONDS, Asker, as_text, now
+from clusterboot.wire.ask import FAST_POLL_SECONDS, Asker, as_text, now, with_distance
 from clusterboot.wire.pauses import timeout_without_pauses
 from clusterboot.wire.replies import Rejected, Reply, raise_errors
 
@@ -61,7 +61,7 @@ async def wait_for_replicas(fleet: Asker, target: View, views: Views) -> float:
 async def catches_up_within(fleet: Asker, primary: View, replica: View, seconds: float) -> bool:
     """Return whether a replica reaches the replication offset in the view `primary` within `seconds`."""
     try:
-        async with timeout_without_pauses(seconds):
+        async with timeout_without_pauses(with_distance(fleet, seconds)):
             return await _wait_for_replica(fleet, primary, replica, stall_seconds=seconds)
     except (NodeFailed, TimeoutError):
         return False

@@ -28,7 +28,15 @@ from clusterboot.core.nodes.borrowed import NODE_TIMEOUT, Settings, decode_mark,
 from clusterboot.core.nodes.parsing import parse_fields, parse_nodes
 from clusterboot.core.nodes.views import Peer, to_int
 from clusterboot.errors import NodeFailed
-from clusterboot.wire.ask import CLUSTER_INFO, CLUSTER_NODES, INFO_REPLICATION, Asker, as_text, now
+from clusterboot.wire.ask import (
+    CLUSTER_INFO,
+    CLUSTER_NODES,
+    INFO_REPLICATION,
+    Asker,
+    as_text,
+    now,
+    with_distance,
+)
 from clusterboot.wire.replies import Command, Rejected, Reply, as_list, parse_config
 
 # Appears in the error reply of every server that accepts only one setting per command.
@@ -140,7 +148,7 @@ _MIN_POLL_SECONDS = 0.1
 _MAX_POLL_SECONDS = 1.0
 # Seconds to wait for a reply in a small cluster. See `_ANSWERS_PER_SECOND` for a large one.
 _ANSWER_SECONDS = 1.0
-# Max seconds to wait for a reply from a node that did not answer last time.
+# Seconds to wait for a node that did not answer last time, while other nodes are waiting to be reverted.
 _SILENT_SECONDS = 0.3
 # The reply timeout grows with the cluster, by one second for this many nodes. A busy machine receives about
 # this many replies per second.
@@ -198,12 +206,14 @@ class Reverter:
         """
         self._after_sync = after_sync
         self._lowered = dict(lowered or {})
+        self._fleet = fleet
         self._config = Configurator(fleet)
         self.names = tuple(names)
         self._reply_seconds = max(_ANSWER_SECONDS, len(self.names) / _ANSWERS_PER_SECOND)
         self._pause_seconds = max(_MIN_POLL_SECONDS, len(self.names) / _NODES_PER_PAUSE_SECOND)
         self._states: dict[str, _NodeState] = {}
         self._unreachable: dict[str, str] = {}  # the reason, by node
+        self._timed_out: set[str] = set()
         self._rejections: dict[str, str] = {}  # why a CONFIG SET failed, by node
         self._has_polled = False
         self.waited = False
@@ -237,6 +247,7 @@ class Reverter:
         """
         start = now()
         await self._poll(self.names)
+        await self._wait_for_any_answer(until=start + retry_seconds)
         await self._wait_until_stable(start, max_seconds=stable_wait)
         dead_at = None  # from this time on, a primary that is still failing counts as dead
         pause = self._pause_seconds
@@ -271,6 +282,15 @@ class Reverter:
             self.waited = True
             await asyncio.sleep(pause)
             await self._poll(to_poll)
+
+    async def _wait_for_any_answer(self, until: float) -> None:
+        """Poll until a node answers. Only the nodes know their timeouts, on which all later waits depend."""
+        pause = self._pause_seconds
+        while self._unreachable and not self._states and now() < until:
+            self.waited = True
+            await asyncio.sleep(pause)
+            pause = min(1.5 * pause, _MAX_POLL_SECONDS)
+            await self._poll(self.names)
 
     async def _wait_until_stable(self, start: float, max_seconds: float) -> None:
         """Poll until the cluster is stable or nothing is left to revert, up to `max_seconds` from `start`."""
@@ -351,9 +371,8 @@ class Reverter:
             more.append(CLUSTER_NODES)
 
         async def ask(name: str) -> None:
-            seconds = _SILENT_SECONDS if name in self._unreachable else self._reply_seconds
             try:
-                async with asyncio.timeout(seconds):
+                async with asyncio.timeout(self._time_limit(name)):
                     settings, replies = await self._config.read(name, *more)
                 self._states[name] = _parse_state(settings, *replies)
                 self._unreachable.pop(name, None)
@@ -361,11 +380,24 @@ class Reverter:
                 reason = error.problems[0].message.removesuffix(".")
                 self._record_silent(name, reason)
             except TimeoutError:
+                self._timed_out.add(name)
                 self._record_silent(name, f"{name} does not answer")
 
         await asyncio.gather(*(ask(name) for name in names))
         self._has_polled = True
         await self._repair_marks()
+
+    def _time_limit(self, name: str) -> float | None:
+        """Return the seconds that a request to a node may take, or None for the usual limits of `Asker.ask`.
+
+        The limits are short, so that a stopped node does not hold up the others. But a node that is merely
+        slow would never meet them, so it gets the usual time once it has timed out.
+        """
+        if name in self._unreachable and self._pending():
+            return with_distance(self._fleet, _SILENT_SECONDS)
+        if name in self._timed_out:
+            return None
+        return with_distance(self._fleet, self._reply_seconds)
 
     async def _repair_marks(self) -> None:
         """Repair the mark of each node that this run has lowered, if that mark is no longer valid."""
@@ -398,7 +430,7 @@ class Reverter:
 
         async def write(name: str, values: Settings) -> None:
             try:
-                async with asyncio.timeout(self._reply_seconds):
+                async with asyncio.timeout(self._time_limit(name)):
                     settings, rejection = await self._config.write(name, values)
             except (NodeFailed, TimeoutError):
                 return  # the next poll shows which values were set

@@ -23,7 +23,7 @@ from clusterboot.core.nodes.waiting_replicas import (
     waiting_replicas,
 )
 from clusterboot.errors import NodeFailed
-from clusterboot.wire.ask import Asker, ask_or_raise, now
+from clusterboot.wire.ask import Asker, ask_or_raise, now, with_distance
 
 # Max seconds for a comparison if the full sync could start at any moment.
 _QUICK_COMPARE_SECONDS = 1.0
@@ -41,7 +41,7 @@ async def with_replica_diffs(fleet: Asker, views: Views, until: float) -> Views:
     async def compare_shard(source: View, replicas: list[View]) -> list[View]:
         budget = _TIME_SHARE * (until - now())
         if not has_syncs_on_hold(source):
-            budget = min(_QUICK_COMPARE_SECONDS, budget)
+            budget = min(with_distance(fleet, _QUICK_COMPARE_SECONDS), budget)
         budget_end = now() + budget
         newest = newest_replica(replicas)
 

@@ -31,7 +31,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import replace
 
-from clusterboot.core.nodes.timeouts import TIMEOUT_SUFFIX, high_timeout
+from clusterboot.core.nodes.timeouts import TIMEOUT_SUFFIX, first_timeout
 from clusterboot.core.nodes.views import View, Views, to_int
 from clusterboot.topology import Topology
 
@@ -227,17 +227,9 @@ def _is_borrowed(setting: str, config: Settings) -> bool:
     return config.get(setting) == _RUN_VALUES[setting]
 
 
-def boost_settings(node_count: int) -> dict[str, str]:
-    """Return the settings to lower on `node_count` nodes, without the mark.
-
-    A node pings every other node once per half timeout, so a low timeout spreads role changes faster. But the
-    pings would overload a large cluster. So a large cluster gets a high timeout instead (`timeouts`). That
-    timeout is lowered only briefly, to trigger a round of pings (`up/nudges`).
-    """
-    timeout = high_timeout(node_count)  # 0 if there are few enough nodes for a low timeout
-    if not timeout:
-        low_ms = 300 if node_count <= 16 else 900
-        timeout = low_ms + TIMEOUT_SUFFIX
+def boost_settings(node_count: int, tls_link_seconds: float = 0.0) -> dict[str, str]:
+    """Return the settings to lower on `node_count` nodes, without the mark. See `timeouts.first_timeout`."""
+    timeout = first_timeout(node_count, tls_link_seconds)
     return {**_BOOST_VALUES, NODE_TIMEOUT: str(timeout)}
 
 
@@ -313,7 +305,7 @@ def lowered_values(original: Settings, timeout: float, high: int = 0) -> dict[st
     """Return the settings that lower a node to `timeout` ms, or None if `original` does not fit into a mark.
 
     The timeout is capped at the node's original timeout or at `high`, whichever is higher. `high` is the high
-    timeout of a large or busy cluster (`timeouts`) in ms, or 0 if none is in use.
+    timeout of a large, busy or TLS cluster (`timeouts`) in ms, or 0 if none is in use.
 
     The result includes a setting even if the node already has that value, because another run may be
     reverting the setting at the same moment. That way, whenever the node's timeout is low, its mark is set

@@ -1,9 +1,12 @@
-"""Picks the high cluster-node-timeout that large or busy clusters get while they form. Pure.
+"""Picks the cluster-node-timeout that nodes get while they form a cluster. Pure.
 
-A new cluster opens all its links within seconds, and two cores manage about 6,000 links per second. A node
-drops and reopens any link that has no pong after half its timeout. If the timeout is too low for the number
-of nodes, the nodes spend all their time reconnecting. So here a run may raise a node's timeout above its
-original value. All timeouts are in milliseconds.
+A node pings every other node once per half timeout, so a low timeout spreads role changes faster. But a node
+also drops and reopens any link that has no pong after half its timeout, and a new cluster opens all its links
+within seconds. Two cores manage about 6,000 links per second, but only about 100 with TLS. If the timeout is
+too low for that work, the nodes spend all their time reconnecting.
+
+So large, busy or TLS clusters get a high timeout instead, which may be above a node's original value. That
+timeout is lowered only briefly, to trigger a round of pings (`up/nudges`). All timeouts are in milliseconds.
 """
 
 from __future__ import annotations
@@ -16,26 +19,49 @@ NUDGE_TIMEOUT_MS = 1000 + TIMEOUT_SUFFIX
 # How long a node keeps NUDGE_TIMEOUT_MS. A node decides every 100 ms which nodes to ping (clusterCron).
 NUDGE_SECONDS = 0.15
 
-# A cluster of up to this many nodes opens its links fast enough for a low timeout, unless the nodes are busy.
-_FEW_NODES = 80
+# Without TLS, up to this many nodes open their links fast enough for a low timeout, unless they are busy.
+FEW_NODES = 80
 # How fast two cores open links.
 _LINKS_PER_MS = 6
-# The range of a high timeout.
-_MIN_TIMEOUT_MS = 14_000
+# Large or busy clusters get at least this timeout. Only the cost of TLS leads to a high timeout below it.
+BUSY_TIMEOUT_MS = 14_000
 _MAX_TIMEOUT_MS = 60_000
 # The shortest lifetime of a handshake, in seconds.
 _MIN_HANDSHAKE_SECONDS = 1.0
 # How many links a node can open in the time that the run needs to lower its timers (measured).
 _LINKS_PER_LOWERING = 8
+# The seconds that a run allows for each TLS link by default: five times what two idle cores need.
+_ALLOWED_SECONDS_PER_TLS_LINK = 0.04
 
 
-def high_timeout(node_count: int) -> int:
-    """Return the initial timeout for `node_count` nodes; 0 if there are few enough for a low timeout."""
-    if node_count <= _FEW_NODES:
-        return 0
-    links = node_count**2
+def first_timeout(node_count: int, tls_link_seconds: float = 0.0) -> int:
+    """Return the timeout with which `node_count` nodes start.
+
+    `tls_link_seconds` is the time that one core needs for a link, or 0 if the cluster bus does not use TLS.
+    """
     # Allow twice the time that opening all links takes, because they must be open within half of the timeout.
-    return _clamp_with_suffix(2 * links // _LINKS_PER_MS)
+    # Assume that the nodes share two cores. On separate hosts, the higher timeout costs only a few nudges.
+    tls_ms = int(1000 * tls_link_seconds * _link_count(node_count))
+    if node_count > FEW_NODES:
+        plain_ms = 2 * node_count**2 // _LINKS_PER_MS
+        return _clamp_with_suffix(max(plain_ms, tls_ms))
+    low_ms = 300 if node_count <= 16 else 900
+    needed_ms = min(max(low_ms, tls_ms), _MAX_TIMEOUT_MS)
+    return needed_ms // 100 * 100 + TIMEOUT_SUFFIX
+
+
+def is_high(timeout: int) -> bool:
+    """Whether nodes with this timeout ping each other so rarely that they need nudges."""
+    return timeout > NUDGE_TIMEOUT_MS
+
+
+def tls_forming_seconds(node_count: int) -> float:
+    """Return the time to allow by default for `node_count` nodes to open their TLS links."""
+    return float(round(_ALLOWED_SECONDS_PER_TLS_LINK * _link_count(node_count)))
+
+
+def _link_count(node_count: int) -> int:
+    return node_count * (node_count - 1)  # each node opens its own link to every other
 
 
 def raised_timeout(timeout: int, answer_seconds: float) -> int | None:
@@ -58,8 +84,8 @@ def expected_answer_seconds(node_count: int, lowering_seconds: float) -> float:
 
 
 def _clamp_with_suffix(timeout: int) -> int:
-    """Clamp `timeout` to the range of a high timeout, round down to seconds, and add `TIMEOUT_SUFFIX`."""
-    clamped = min(max(timeout, _MIN_TIMEOUT_MS), _MAX_TIMEOUT_MS)
+    """Clamp `timeout` to the range for busy nodes, round down to seconds, and add `TIMEOUT_SUFFIX`."""
+    clamped = min(max(timeout, BUSY_TIMEOUT_MS), _MAX_TIMEOUT_MS)
     whole_seconds = clamped // 1000
     return whole_seconds * 1000 + TIMEOUT_SUFFIX
 
@@ -67,7 +93,7 @@ def _clamp_with_suffix(timeout: int) -> int:
 def relaxed_timeout(timeout: int) -> int:
     """Return four times a low `timeout`, for nodes that are too busy for it.
 
-    Unlike the result of `raised_timeout`, this one is not clamped to the range of a high timeout.
+    Unlike the result of `raised_timeout`, this one is not clamped to the range for busy nodes.
     """
     without_suffix = timeout - timeout % 100  # the suffix is the last two digits
     return 4 * without_suffix + TIMEOUT_SUFFIX

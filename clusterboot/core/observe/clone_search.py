@@ -27,7 +27,7 @@ from clusterboot.core.nodes.views import Peer, View, Views
 from clusterboot.core.observe.look import look_at
 from clusterboot.errors import NodeFailed, Problem
 from clusterboot.topology import Node, Topology
-from clusterboot.wire.ask import CLUSTER_LINKS, CLUSTER_NODES, Asker, as_text, now, poll_while
+from clusterboot.wire.ask import CLUSTER_LINKS, CLUSTER_NODES, Asker, as_text, now, poll_while, with_distance
 from clusterboot.wire.replies import Command, as_list
 
 # How many observers to query. Two are not enough, because both may have clones. Each observer may then stay
@@ -273,7 +273,7 @@ class _Search:
         names = [view.name for id_, view in self._view_by_id.items() if clones[id_] or silent[id_]]
         # Read each node's run_id again. A node that has restarted during the search has a new run_id. If it
         # answers at both addresses, it would otherwise look like its own clone.
-        look = await look_at(self._fleet, names, until=now() + _SEARCH_SECONDS)
+        look = await look_at(self._fleet, names, until=now() + with_distance(self._fleet, _SEARCH_SECONDS))
         problems = []
         for view in look.views.values():
             confirmed = {at: clone for at, clone in clones[view.id].items() if clone.run_id != view.run_id}

@@ -45,7 +45,7 @@ from clusterboot.errors import NodeFailed, Problem, UsageError
 from clusterboot.topology import Tls, Topology
 from clusterboot.topology.address import MAX_PORT
 from clusterboot.wire import ask, replies
-from clusterboot.wire.ask import Asker, as_text, now, poll_while
+from clusterboot.wire.ask import Asker, as_text, now, poll_while, with_distance
 from clusterboot.wire.replies import Command, Rejected, explain_reply, parse_config
 from clusterboot.wire.resolve import probe_port
 from clusterboot.wire.tls import read_certificate, tls_context
@@ -94,8 +94,8 @@ async def find_reasons(
 ) -> tuple[Problem, ...]:
     """Return every reason why the cluster is not Ready, causes first.
 
-    Takes at most `seconds`, plus up to half a second each for replicas and for certificates. Changes nothing
-    and never raises.
+    Takes at most `seconds`, plus up to half a second each for replicas and for certificates. Distant nodes
+    get more time. Changes nothing and never raises.
 
     `met` has the pairs of nodes whose MEET was accepted in this run. `handshakes` has the handshakes that the
     run has seen. `in_run` means that the caller is `up`, whose last look may be stale. `first_syncs` has each
@@ -127,7 +127,7 @@ async def find_reasons(
         await _add_certificates(fleet, bus, sample, topology.tls, evidence)
     extra_seconds = _REPLICA_SECONDS if unsynced else 0.0
     with suppress(TimeoutError):
-        async with asyncio.timeout(investigation.seconds + extra_seconds):
+        async with asyncio.timeout(with_distance(fleet, investigation.seconds + extra_seconds)):
             await asyncio.gather(*investigation.queries(unsynced, suspects))
     return diagnose(bus, findings, evidence)
 
@@ -184,7 +184,7 @@ async def _explain_silence(
     if not primary:
         return problem
     with suppress(NodeFailed, TimeoutError):
-        stats = await asyncio.wait_for(replica_buffer(fleet, primary), seconds)
+        stats = await asyncio.wait_for(replica_buffer(fleet, primary), with_distance(fleet, seconds))
         extra = extra_syncs(stats, views, since=evidence.first_syncs.get(primary))
         if extra > 0 and not stats.may_overflow:
             return failed_syncs_problem(view.name, primary, evidence.rerun, lasts=extra > 1)
@@ -223,16 +223,17 @@ async def _add_certificates(
     unverified = tls._replace(verify=False) if tls else Tls(verify=False)
     with suppress(TimeoutError, UsageError):  # the user may be replacing the TLS files right now
         context = tls_context(unverified)
-        async with asyncio.timeout(_CERTIFICATE_SECONDS):
+        async with asyncio.timeout(with_distance(fleet, _CERTIFICATE_SECONDS)):
             await asyncio.gather(*(read(name, context) for name in names))
 
 
 async def find_away(fleet: Asker, names: Iterable[str], seconds: float = AWAY_CHECK_SECONDS) -> list[Problem]:
     """Check the first 500 nodes; return a problem for each that no longer answers or is loading data."""
+    reply_seconds = with_distance(fleet, seconds)
 
     async def check(name: str) -> Problem | None:
         try:
-            async with asyncio.timeout(seconds):
+            async with asyncio.timeout(reply_seconds):
                 info, state = await fleet.ask(name, ask.INFO_PERSISTENCE, ask.CLUSTER_INFO)
         except NodeFailed as error:
             return error.problems[0]
@@ -300,7 +301,8 @@ class _Investigation:
         yield self._check_for_forget(suspects[:MAX_SAMPLE])
 
     async def _probe(self, endpoint: Endpoint) -> None:
-        self.evidence.ports[endpoint] = await probe_port(endpoint.host, endpoint.port, self.seconds * 0.8)
+        seconds = self.seconds * 0.8 + self._fleet.distance  # a probe needs one round trip
+        self.evidence.ports[endpoint] = await probe_port(endpoint.host, endpoint.port, seconds)
 
     async def _read_local_ips(self, names: Sequence[str]) -> None:
         for name, address in (await read_local_addresses(self._fleet, names)).items():
@@ -361,7 +363,7 @@ class _Investigation:
             try:
                 user_reply, *info = await self._fleet.ask(name, *queries)
             except asyncio.CancelledError:  # the investigation is over
-                if now() - asked_at > _FROZEN_SECONDS:
+                if now() - asked_at > _FROZEN_SECONDS + self._fleet.distance:
                     self.evidence.frozen.add(name)
                 raise
             replication[name] = parse_fields(*info)

@@ -38,7 +38,6 @@ _WAIT_REASONS = {
     Cause.NO_ROUTE: "unreachable",
     Cause.SILENT: "no answer",
     Cause.HUNG_UP: "connection closed",  # a proxy with no server behind it
-    Cause.NO_TLS: "no TLS handshake",  # may be temporary, because a suspended process looks the same
     Cause.TOO_MANY_CLIENTS: "too many clients",
     Cause.BUSY: "running a script",
     Cause.LOADING: "loading data",

@@ -9,7 +9,7 @@ from dataclasses import replace
 from clusterboot.core.nodes import parsing
 from clusterboot.core.nodes.views import View, Views
 from clusterboot.errors import NodeFailed
-from clusterboot.wire.ask import CLUSTER_NODES, Asker, as_text, now, poll_while
+from clusterboot.wire.ask import CLUSTER_NODES, Asker, as_text, now, poll_while, with_distance
 
 # Max seconds for one reply.
 _REPLY_SECONDS = 0.3
@@ -28,7 +28,8 @@ async def disconnect_silent_peers(fleet: Asker, views: Views, silent: int, until
     The peers keep listing such a link as connected for up to cluster-node-timeout. `silent` is the number of
     nodes that did not answer clusterboot. This polls until each of those nodes has sent a pong or owes one.
     """
-    if now() + _REPLY_SECONDS >= until:
+    reply_seconds = with_distance(fleet, _REPLY_SECONDS)
+    if now() + reply_seconds >= until:
         return views
     replies = dict.fromkeys(views, "")  # each node's latest CLUSTER NODES reply; empty until it answers
     # These three sets hold the IDs of nodes without a view. Every poll updates `lost` and `undecided`.
@@ -40,7 +41,7 @@ async def disconnect_silent_peers(fleet: Asker, views: Views, silent: int, until
 
     async def refresh_reply(name: str) -> None:
         with suppress(NodeFailed, TimeoutError):
-            async with asyncio.timeout(_REPLY_SECONDS):
+            async with asyncio.timeout(reply_seconds):
                 [reply] = await fleet.ask(name, CLUSTER_NODES)
                 replies[name] = as_text(reply)
 
@@ -67,7 +68,7 @@ async def disconnect_silent_peers(fleet: Asker, views: Views, silent: int, until
 
     # Leave half of the remaining time for the caller's other queries.
     available_seconds = (until - now()) / 2
-    last_poll_seconds = _PAUSE_SECONDS + _REPLY_SECONDS
+    last_poll_seconds = _PAUSE_SECONDS + reply_seconds
     seconds = min(_MAX_WAIT_SECONDS, available_seconds - last_poll_seconds)
     await poll_while(poll, seconds, pause=_PAUSE_SECONDS)
     return Views({name: with_lost_peers(view) for name, view in views.items()})

@@ -33,7 +33,7 @@ from clusterboot.core.up.run import Run, forecast_for, result_so_far
 from clusterboot.core.up.standstill import headline_problem, not_ready_reasons, out_of_time_error
 from clusterboot.errors import ClusterbootError, Exit, Interrupted, NodeFailed, OutOfTime, error_from
 from clusterboot.events import Looked, Note
-from clusterboot.wire.ask import Asker, ask_or_raise, now
+from clusterboot.wire.ask import Asker, ask_or_raise, now, with_distance
 
 # Max seconds for a last look at the nodes when a run stops early.
 _LOOK_SECONDS = 0.5
@@ -155,7 +155,7 @@ async def final_error(run: Run, error: BaseException) -> BaseException:
     if run.rebalance.moved.slots and run.goal is not None:
         # Look again, because the last look does not show the slots' new owners. Even a move that is stopped
         # finishes the slots that are in flight.
-        look = await look_at(run.fleet, run.names, until=now() + _LOOK_SECONDS)
+        look = await look_at(run.fleet, run.names, until=now() + with_distance(run.fleet, _LOOK_SECONDS))
         views = run.goal.views.with_views(look.views)
         run.set_goal(run.goal._replace(views=views))
     return error
@@ -231,7 +231,7 @@ async def _refresh_verdict(run: Run) -> None:
     """
     if run.goal is None or len(run.names) > SMALL_CLUSTER:
         return
-    look = await look_at(run.fleet, run.names, until=now() + _LOOK_SECONDS)
+    look = await look_at(run.fleet, run.names, until=now() + with_distance(run.fleet, _LOOK_SECONDS))
     views = run.views.with_views(look.views)
     # A node that misses this short look is judged by its earlier view. It counts as away only if it has none.
     away = {name: problem for name, problem in look.away.items() if name not in views}

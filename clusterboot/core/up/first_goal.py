@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from functools import partial
+from math import inf
 
 from clusterboot.base.addresses import is_ip_address
 from clusterboot.base.causes import Cause
@@ -54,7 +55,7 @@ async def first_goal(run: Run) -> Goal:
     await check_before_changes(run, goal)
     await warn_about_setups(run, goal)
     if not run.rebalance.has_work(goal):  # a rebalance calls `adopt_lowered` itself once it has the lock
-        await adopt_lowered(run, seconds=None)
+        await adopt_lowered(run, seconds=inf)
     return goal
 
 

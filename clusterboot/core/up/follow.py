@@ -196,7 +196,7 @@ class ReplicaAttacher:
             self.pending |= new_steps
         due = [step for step in self.pending if self._knows_primary(step, watch)]
         due.sort(key=lambda step: step.node)
-        rejected_for_now = await actor.send(due, watch.views)
+        rejected_for_now = await actor.send(due, watch.views, timeout=watch.timeout)
         answered = {step for step in due if step.node not in actor.unreachable}
         attached = answered - rejected_for_now
         if attached:

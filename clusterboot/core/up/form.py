@@ -15,12 +15,14 @@ from clusterboot.core.nodes.borrowed import handshake_seconds, no_boost_reason
 from clusterboot.core.nodes.views import Views
 from clusterboot.core.observe.clone_search import find_clones
 from clusterboot.core.observe.look import restarted_since
+from clusterboot.core.observe.tls_cost import tls_link_seconds
 from clusterboot.core.plan.steps import Meet, MoveSlots, Plan, Replicate
 from clusterboot.core.safety.ownerless_slots import ownerless_slots_problem
 from clusterboot.core.up.busy_nodes import BusyNodes
 from clusterboot.core.up.follow import follow_plan
 from clusterboot.core.up.new_primaries import NewPrimaries
-from clusterboot.core.up.replica_listing import ReplicaListing
+from clusterboot.core.up.replica_listing import wait_for_listing
+from clusterboot.core.up.replica_streams import ReplicaStreams
 from clusterboot.core.up.run import RETRY_SECONDS, Run, poll_goal
 from clusterboot.core.up.standstill import Standstill
 from clusterboot.errors import NodeFailed, error_from, raise_problems
@@ -36,15 +38,17 @@ async def form(run: Run, goal: Goal) -> Goal:
     skip_reason = boost_skip_reason(run, goal)
     if skip_reason is None:
         run.report(Phase("lower", count_of(len(run.names), "node")))
-        node_timeout = await boost.lower(goal.views)
+        link_seconds = await tls_link_seconds(run.fleet, goal.views)
+        node_timeout = await boost.lower(goal.views, tls_link_seconds=link_seconds)
     else:
         node_timeout = await boost.skip(skip_reason, goal.views)
     handshake_lifetime = handshake_seconds(node_timeout)
     # A node that lists only itself is not a member yet.
     members = [name for name, view in goal.views.items() if len(view.peers) > 1]
     new_primaries = NewPrimaries(run, goal)
-    listing = ReplicaListing(run, goal)
-    run_hooks = (new_primaries, listing)
+    # A run that only joins the nodes attaches no replicas.
+    streams = ReplicaStreams(run.fleet, Views() if run.mesh_only else goal.views)
+    run_hooks = (new_primaries, streams)
     await new_primaries.lower_timers()
     has_replanned = False
     stuck = False  # whether the previous plan stalled
@@ -72,7 +76,7 @@ async def form(run: Run, goal: Goal) -> Goal:
             await _check_clones(run, members, planned_views)
         if stop_reason == "ready":
             boosted = boost.report().used and skip_reason is None
-            all_answered = await listing.wait(boosted=boosted)
+            all_answered = await _wait_for_replicas(run, streams, boosted=boosted)
             if all_answered:
                 # The run's goal keeps the plan that was followed. The returned goal has nothing left to do.
                 run.set_goal(goal._replace(views=run.views))
@@ -80,7 +84,7 @@ async def form(run: Run, goal: Goal) -> Goal:
                 return goal._replace(views=run.views, plan=empty_plan)
         # Replan in all other cases. "stuck" means that steps were lost: they had no effect within a
         # handshake's lifetime. "changed" means that a role has changed, or that a node is back and may have
-        # been replaced. With "ready", a node stopped answering during `listing.wait`.
+        # been replaced. With "ready", a node stopped answering during `_wait_for_replicas`.
         stuck = stop_reason == "stuck"
         if not stuck:
             standstill = Standstill(run, handshake_lifetime)  # restarts the idle clock
@@ -97,6 +101,19 @@ async def form(run: Run, goal: Goal) -> Goal:
             relaxed_timeout = await busy_nodes.relax_timeouts(goal.views)
             if relaxed_timeout is not None:
                 handshake_lifetime = handshake_seconds(relaxed_timeout)
+
+
+async def _wait_for_replicas(run: Run, streams: ReplicaStreams, *, boosted: bool) -> bool:
+    """Wait until the replicas get their stream, and clients can find them. Return False if a node fails."""
+    if run.mesh_only:
+        return True
+    with suppress(TimeoutError):
+        async with asyncio.timeout(run.deadline.remaining() / 2):  # leave time for the rest of the run
+            if not await streams.wait(run.views):
+                return False
+            if not streams.rejected:  # otherwise the offsets stay 0, and no node lists the replicas
+                return await wait_for_listing(run, boosted=boosted)
+    return True
 
 
 async def _turn_off_stale_reads(run: Run, goal: Goal) -> None:

@@ -87,8 +87,11 @@ class Nudges:
         return True
 
     def _note_growth(self, watch: Watch) -> None:
-        if watch.known_total > self._known_pairs:
-            self._known_pairs = watch.known_total
+        # A node knows a peer before their link is open, and with TLS that can take seconds. Only the looks at
+        # a small cluster show all links.
+        pairs = watch.verdict.links + len(watch.views) if watch.is_small else watch.known_total
+        if pairs > self._known_pairs:
+            self._known_pairs = pairs
             self._grew_at = now()
 
     def _is_linking(self, watch: Watch) -> bool:

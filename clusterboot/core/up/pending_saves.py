@@ -26,6 +26,7 @@ from clusterboot.core.safety.unsaved_keys import (
 )
 from clusterboot.core.up.run import Run, Work, poll_goal
 from clusterboot.errors import Lasting, NodeFailed, raise_problems
+from clusterboot.wire.ask import with_distance
 
 # Max times that saves are repeated because a node was lost or changed its role.
 _MAX_RETRIES = 5
@@ -192,7 +193,7 @@ class PendingSaves:
     async def _needs_warning(self, target: View) -> bool:
         """Return whether a target has keys to save. Returns False if the run's error names that target."""
         try:
-            async with asyncio.timeout(_LAST_LOOK_SECONDS):
+            async with asyncio.timeout(with_distance(self._run.fleet, _LAST_LOOK_SECONDS)):
                 disk = await read_persistence(self._run.fleet, target)
         except (NodeFailed, TimeoutError):
             return False  # the run's error names a node that does not answer

@@ -33,6 +33,7 @@ from clusterboot.core.up.request import UpRequest
 from clusterboot.errors import Kind, NodeFailed, Problem, raise_problems
 from clusterboot.events import Event
 from clusterboot.topology import Topology
+from clusterboot.wire.ask import with_distance
 from clusterboot.wire.replies import Command
 
 # Seconds before retrying a node that is away.
@@ -360,16 +361,15 @@ def warn_about_redundancy(run: Run, topology: Topology, forecast: Forecast) -> N
         run.warn(run.given_up)
 
 
-async def adopt_lowered(run: Run, seconds: float | None = _OTHER_RUNS_SECONDS) -> None:
+async def adopt_lowered(run: Run, seconds: float = _OTHER_RUNS_SECONDS) -> None:
     """Record the nodes where a killed run left the timers lowered, so that this run reverts those timers.
 
     If another run is active, the lowered settings are in use and must not be reverted. If the check for
-    active runs takes longer than `seconds`, reverting is left to the next run. If `seconds` is None, the
-    check has no limit of its own.
+    active runs takes longer than `seconds`, reverting is left to the next run.
     """
     if lowered_nodes(run.views) and not run.dry_run:
         with suppress(NodeFailed, TimeoutError):
-            async with asyncio.timeout(seconds):
+            async with asyncio.timeout(with_distance(run.fleet, seconds)):
                 other_run = await find_other_run(run.fleet, run.views, run.lock)
                 if other_run is None:
                     run.boost.adopt_lowered(run.views)

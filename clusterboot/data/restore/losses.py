@@ -33,7 +33,7 @@ from clusterboot.data.router import Router
 from clusterboot.data.session import Session
 from clusterboot.data.shards import replicas_of, slot_owners
 from clusterboot.errors import Exit, Kind, NodeFailed, Problem, node_problem, raise_problems, warning
-from clusterboot.wire.ask import Asker
+from clusterboot.wire.ask import Asker, with_distance
 
 # How long the replicas get to catch up at the end.
 _CATCH_UP_SECONDS = 10.0
@@ -193,7 +193,8 @@ async def with_evictions(fleet: Asker, before: Views, problems: Iterable[Problem
 
     async def record_evictions(view: View) -> None:
         with suppress(NodeFailed, TimeoutError):
-            latest = await asyncio.wait_for(with_fresh_info(fleet, view), _LAST_LOOK_SECONDS)
+            async with asyncio.timeout(with_distance(fleet, _LAST_LOOK_SECONDS)):
+                latest = await with_fresh_info(fleet, view)
             if evicted := increase(view, latest, "evicted_keys"):
                 evictions[view.name] = full_problem(view.name, evicted)
 

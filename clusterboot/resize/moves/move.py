@@ -37,7 +37,7 @@ from clusterboot.resize.moves.resurrected_keys import warn_of_resurrected
 from clusterboot.resize.moves.schedule import Schedule
 from clusterboot.resize.moves.slot_owners import wait_for_agreement, wait_for_state_ok
 from clusterboot.resize.moves.successors import Successors
-from clusterboot.wire.ask import FAST_POLL_SECONDS, Asker, finish_tasks, now, poll_while
+from clusterboot.wire.ask import FAST_POLL_SECONDS, Asker, finish_tasks, now, poll_while, with_distance
 
 # Seconds that a window in progress gets to finish when the run is stopping, before it is canceled.
 _GRACE_SECONDS = 5.0
@@ -178,7 +178,7 @@ class Mover:
             raise
         finally:
             self._stopping = True
-            cancelled = await finish_tasks(tasks, _GRACE_SECONDS)
+            cancelled = await finish_tasks(tasks, with_distance(self._fleet, _GRACE_SECONDS))
             if cancelled:
                 raise cancelled  # the CancelledError that arrived during the wait
         problems: list[Problem] = []

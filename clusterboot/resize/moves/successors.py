@@ -32,7 +32,7 @@ from clusterboot.resize.moves.slot_owners import (
     send_setslot,
     wait_for_agreement,
 )
-from clusterboot.wire.ask import FAST_POLL_SECONDS, INFO_REPLICATION, Asker
+from clusterboot.wire.ask import FAST_POLL_SECONDS, INFO_REPLICATION, Asker, with_distance
 from clusterboot.wire.replies import Command, Rejected
 
 # Pauses writes to a newly promoted replica until its slots are open. The timeout (in milliseconds) ends the
@@ -82,7 +82,7 @@ class Successors:
 
         async def own_line(view: View) -> View | None:
             with suppress(NodeFailed, TimeoutError):
-                async with asyncio.timeout(_LOOK_SECONDS):
+                async with asyncio.timeout(with_distance(self._fleet, _LOOK_SECONDS)):
                     peers = await slot_owners.read_peers(self._fleet, view)
                     return replace(view, peers=tuple(peers))
             return None

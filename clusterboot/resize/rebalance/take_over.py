@@ -44,7 +44,7 @@ from clusterboot.events import Note, Phase, StepDone
 from clusterboot.resize.moves.claims import send_meet
 from clusterboot.resize.rebalance.role_changes import move_replicas
 from clusterboot.topology import Node, RetireEntry
-from clusterboot.wire.ask import now, poll_while
+from clusterboot.wire.ask import now, poll_while, with_distance
 from clusterboot.wire.permissions import missing_permissions
 
 # Max seconds to wait for nodes that did not answer last time.
@@ -136,7 +136,7 @@ class TakeoverStage:
         away = self._last_look.away
         usual_look, retry_look = await asyncio.gather(
             look_at(run.fleet, [name for name in self._names if name not in away]),
-            look_at(run.fleet, away, until=now() + _AWAY_TIMEOUT_SECONDS),
+            look_at(run.fleet, away, until=now() + with_distance(run.fleet, _AWAY_TIMEOUT_SECONDS)),
         )
         unlisted_names = self._add_unlisted_members(usual_look.views)
         unlisted_look = await look_at(run.fleet, unlisted_names)

@@ -23,11 +23,7 @@ from clusterboot.resize.roll.rejoin import forget_permissions
 from clusterboot.resize.roll.request import RollRequest
 from clusterboot.resize.roll.restart_order import Step
 from clusterboot.resize.roll.up_runs import run_up
-from clusterboot.wire.ask import now
 from clusterboot.wire.permissions import missing_permissions
-
-# Max seconds for the look that only checks whether another run is active.
-_QUICK_LOOK_SECONDS = 2.0
 
 
 async def refuse_other_run(request: RollRequest) -> None:
@@ -36,7 +32,7 @@ async def refuse_other_run(request: RollRequest) -> None:
     This check comes first. Otherwise the other run's open slots, or a node that it has stopped, would be
     reported as the problem.
     """
-    look = await look_at(request.fleet, request.topology.names, until=now() + _QUICK_LOOK_SECONDS)
+    look = await look_at(request.fleet, request.topology.names)
     # Ignore a node that fails here. The next look reports the node, and a real run must still take the lock.
     with suppress(NodeFailed):
         other_run = await find_other_run(request.fleet, look.views)

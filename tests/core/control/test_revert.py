@@ -26,7 +26,7 @@ from clusterboot.core.nodes.borrowed import (
     originals_to_pin,
     pinned_values,
 )
-from clusterboot.wire.ask import CLUSTER_INFO, now
+from clusterboot.wire.ask import ANSWER_SECONDS, CLUSTER_INFO, now
 from clusterboot.wire.replies import Command, Rejected, Reply
 from tests.core.up.model import Fleet
 from tests.models import virtual_clock
@@ -157,7 +157,31 @@ def test_a_slow_answer_counts_and_restoring_ends_soon_when_no_node_answers() -> 
     assert restore(slow).not_reverted == {}
     nobody = Cluster(silent=dict.fromkeys(PRIMARIES, ALWAYS))
     assert sorted(restore(nobody).not_reverted) == list(PRIMARIES)
-    assert nobody.ended < 3.0
+    assert nobody.ended < 2 + ANSWER_SECONDS
+
+
+@pytest.mark.parametrize("slow", ["a", "ad", "abcdef"])
+def test_a_node_that_is_always_slower_than_the_short_limits_is_restored(slow: str) -> None:
+    fleet = Cluster()
+    for name in slow:
+        fleet.then(name, *[Act(after=1.5)] * 99)
+    assert restore(fleet, linger=ANSWER_SECONDS).not_reverted == {}
+    assert fleet.configs == dict.fromkeys(PRIMARIES, OWN)
+
+
+def test_distant_nodes_are_restored_without_a_retry() -> None:
+    fleet = Cluster()
+    fleet.distance = 0.3
+    for name in PRIMARIES:
+        fleet.then(name, Act(after=1.5), *[Act(after=0.3)] * 99)  # the first request has to connect
+    restoring = restore(fleet)
+    assert (restoring.not_reverted, restoring.waited) == ({}, False)
+
+
+def test_a_failing_primary_gets_its_time_although_no_node_answered_at_first() -> None:
+    fleet = Cluster(silent=dict.fromkeys(PRIMARIES, (0.0, 4.0)), failing={"a": (0.0, 12.0)})
+    restore(fleet, linger=60)
+    assert 12.0 <= fleet.when("d", NO_FAILOVER) < 12.3
 
 
 @pytest.mark.parametrize(
@@ -210,7 +234,7 @@ def test_a_node_that_answers_late_is_restored_if_the_caller_lingers() -> None:
     assert fleet.nodes["a"].config == OWN
     again = Cluster(silent={"a": (0.0, 40.0)})
     assert list(restore(again).not_reverted) == ["a"]
-    assert again.ended < BOUND + 1
+    assert again.ended < BOUND + 1 + ANSWER_SECONDS
     assert {name for name, config in again.configs.items() if config == OWN} == {*"bcdef"}
 
 
@@ -221,12 +245,12 @@ def test_a_node_that_does_not_answer_delays_no_other_node(how: str, most: float)
     assert max(fleet.when(name, NO_FAILOVER) for name in "bcdef") < most
 
 
-def test_once_only_a_silent_node_is_left_it_alone_is_asked_and_less_often() -> None:
+def test_once_only_a_silent_node_is_left_it_alone_is_asked_and_gets_more_time() -> None:
     fleet = Cluster(silent={"a": ALWAYS})
     restore(fleet, linger=20)
     asked = [sent.node for sent in fleet.sent if sent.command == CLUSTER_INFO and sent.time > 1010]
     assert set(asked) == {"a"}
-    assert 7 <= len(asked) <= 10, "about once a second"
+    assert len(asked) == 2, "each request gets the usual time"
 
 
 def test_a_timeout_that_a_user_sets_between_two_attempts_to_revert_it_stays() -> None:

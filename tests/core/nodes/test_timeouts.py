@@ -9,8 +9,28 @@ from clusterboot.core.nodes.borrowed import is_boost_timeout
 
 
 def test_the_high_timeout_grows_with_the_number_of_pairs() -> None:
-    by_count = {80: 0, 81: 14_037, 200: 14_037, 300: 30_037, 400: 53_037, 2000: 60_037}
-    assert {count: timeouts.high_timeout(count) for count in by_count} == by_count
+    by_count = {80: 937, 81: 14_037, 200: 14_037, 300: 30_037, 400: 53_037, 2000: 60_037}
+    assert {count: timeouts.first_timeout(count) for count in by_count} == by_count
+
+
+@pytest.mark.parametrize(
+    ("nodes", "link_seconds", "timeout", "is_high"),
+    [
+        (3, 0.01, 337, False),
+        (6, 0.016, 437, False),
+        (6, 0.1, 3_037, True),
+        (12, 0.01, 1_337, True),
+        (30, 0.016, 13_937, True),
+        (60, 0.03, 60_037, True),
+        (81, 0.01, 60_037, True),
+    ],
+)
+def test_with_tls_the_timeout_covers_the_measured_cost_of_all_links(
+    nodes: int, link_seconds: float, timeout: int, is_high: bool
+) -> None:
+    assert timeouts.first_timeout(nodes, link_seconds) == timeout
+    assert timeouts.is_high(timeout) == is_high
+    assert is_boost_timeout(str(timeout))
 
 
 @pytest.mark.parametrize(

@@ -33,6 +33,7 @@ class Pair:
         self, listed: Sequence[str], linked: float | str | None, other: tuple[str, str] | str
     ) -> None:
         self.peer_cache: dict[tuple[str, ...], Any] = {}
+        self.distance = 0.0
         self.listed = listed
         self.linked = linked
         self.other = other

@@ -80,6 +80,16 @@ async def test_nodes_start_with_the_high_timeout_if_most_are_slow_to_lower(slow:
     assert (await boost.lower(views)) == timeout
 
 
+async def test_a_timeout_that_suits_tls_links_is_nudged_and_raised_if_links_stay_missing() -> None:
+    fleet = Fleet(MANY[:12])
+    boost, views = await new_boost(fleet)
+    assert (await boost.lower(views, tls_link_seconds=0.016)) == 2.137
+    await boost.nudge(["n1"])
+    assert (await boost.relax_timeouts()) == 14.037
+    assert (await boost.relax_timeouts()) is None
+    assert timeouts(fleet, "n1") == ["2137", "1037", "2137", "14037"]
+
+
 async def test_a_busy_node_whose_own_timeout_is_low_gets_the_high_one_too() -> None:
     fleet = Fleet(MANY[:30])
     fleet.nodes["n1"].config[NODE_TIMEOUT] = "500"
@@ -161,7 +171,12 @@ def look(*, known: float = 1.0, answer_seconds: float = 0.02, ready: int = 0, aw
     verdict = SimpleNamespace(nodes={f"n{n}": NodeHealth(serves=n < ready) for n in range(300)})
     pairs = int(known * 300**2)
     return SimpleNamespace(
-        views=views, verdict=verdict, known_total=pairs, answer_seconds=answer_seconds, away=away
+        views=views,
+        verdict=verdict,
+        is_small=False,
+        known_total=pairs,
+        answer_seconds=answer_seconds,
+        away=away,
     )
 
 
@@ -207,3 +222,13 @@ async def test_nodes_are_nudged_if_they_find_no_more_nodes_or_are_always_slow() 
     await asyncio.sleep(1.1)
     slow = [await nudges.after_look(look(known=0.5, answer_seconds=0.6)) for _ in range(5)]
     assert slow == [False, False, False, False, True]
+
+
+async def test_no_node_is_nudged_while_nodes_that_know_each_other_are_still_opening_links() -> None:
+    nudges = Nudges(Machine(9_000))
+    for fraction, is_nudged in ((0.3, False), (0.6, False), (1.0, True)):
+        watch = look()
+        watch.is_small = True
+        watch.verdict.links = int(fraction * 300 * 299)
+        assert await nudges.after_look(watch) == is_nudged
+        await asyncio.sleep(2.0)

@@ -53,6 +53,7 @@ class Model:
 
     def __init__(self, *owned: Iterable[int]) -> None:
         self.peer_cache: dict[tuple[str, ...], Any] = {}
+        self.distance = 0.0
         nodes = [
             Node(f"n{place}", f"{place + 1:040x}", set(slots), epoch=place + 1)
             for place, slots in enumerate(owned)

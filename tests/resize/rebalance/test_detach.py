@@ -27,7 +27,7 @@ class Members:
         self.sent, self.packets, self.info = [], [], ""
         self._fault, self._after = fault, after
 
-    async def ask(self, name, *commands):
+    async def ask(self, name, *commands, timeout=None):
         if commands[0] == ("INFO",):
             return [self.info, "", [], []]
         if commands[0][0] != "INFO":

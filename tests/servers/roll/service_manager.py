@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import threading
 import traceback
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import TextIO
 
@@ -19,7 +19,10 @@ class Unit:
     exit status.
     """
 
-    def __init__(self, nodes: Nodes) -> None:
+    def __init__(self, nodes: Nodes, ports: Sequence[int] = ()) -> None:
+        """`ports` are those of the topology, if clusterboot reaches the nodes through proxies."""
+        tls_ports = nodes.servers.tls_ports
+        self._ports = list(ports) or [tls_ports.get(plain, plain) for plain in nodes.ports]
         self.restarted: list[str] = []
         self._failed: list[Exception] = []
         self.restart: Callable[[int], object] = nodes.servers.restart
@@ -28,13 +31,9 @@ class Unit:
         self._done = nodes.folder / "done"
         os.mkfifo(self._asked)
         self._done.mkdir()
-        for port in self._client_ports():
+        for port in self._ports:
             os.mkfifo(self._done / str(port))
         self.command = ("--", "sh", "-c", f"echo {{port}} >{self._asked}; exit $(cat {self._done}/{{port}})")
-
-    def _client_ports(self) -> list[int]:
-        tls_ports = self._nodes.servers.tls_ports
-        return [tls_ports.get(plain, plain) for plain in self._nodes.ports]
 
     @contextmanager
     def working(self) -> Iterator[None]:
@@ -52,7 +51,7 @@ class Unit:
 
     def _work(self, requests: TextIO) -> None:
         while (port := requests.readline().strip()) != "over":
-            index = self._client_ports().index(int(port))
+            index = self._ports.index(int(port))
             self.restarted.append(self._nodes.addresses[index])
             try:
                 self.restart(index)

@@ -126,10 +126,13 @@ def test_a_new_replica_gets_its_first_sync_where_only_clients_use_tls(nodes: Tak
     four.ready_up(layout(four, *_SIX[:4]))
 
 
-@pytest.mark.parametrize("kind", ["redis810", "valkey91"])
-def test_every_node_lists_the_replicas_for_clients_when_up_ends(start: Start, kind: str) -> None:
+@pytest.mark.parametrize("kind", ["redis70", "redis810", "valkey91"])
+def test_replicas_get_writes_and_are_listed_for_clients_when_up_ends(start: Start, kind: str) -> None:
     six = start(6, kind=kind, extra=["--repl-ping-replica-period", "50"])
     six.ready_up(six.file(replicas=1))
+    for index in range(3, 6):
+        # An offset of 1 may come with the snapshot. Only the stream takes it further.
+        assert int(six.info(index, "replication")["slave_repl_offset"]) > 1
     for index in range(6):
         assert [len(entry[3:]) for entry in six.ok(index, "CLUSTER", "SLOTS")] == [1, 1, 1]
         assert "loading" not in str(six.ok(index, "CLUSTER", "SHARDS"))
