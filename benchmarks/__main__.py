@@ -36,6 +36,7 @@ from benchmarks import (
     run,
     spread,
     startup,
+    tls,
 )
 from benchmarks.targets import Target
 from tests.harness.servers import Missing, binary
@@ -193,6 +194,9 @@ PARTS = {
         f"Time to Ready with {spread.NODES} nodes",
         spread,
         lambda given: spread.measure(_kinds(given, ("redis70",))),
+    ),
+    "tls": Part(
+        "Time to Ready with TLS", tls, lambda given: tls.measure(_kinds(given, tls.KINDS), given.runs)
     ),
     "phases": Part("Where the time of 'up' goes, in seconds", phases, _phase),
     "joining": Part("Joining a serving cluster, from the first MEET on", joining, _join),

@@ -137,6 +137,14 @@ def test_the_times_to_form_a_cluster_are_those_of_the_benchmark() -> None:
         assert f"| {size} | {' | '.join(others)} |" in PAGES["compare"]
 
 
+def test_the_times_with_tls_are_those_of_the_benchmark() -> None:
+    *nearby, far = json.loads((ROOT / "benchmarks/results/tls.json").read_text())["tls"]
+    for pair in zip(nearby[::2], nearby[1::2], strict=True):  # redis-cli, then clusterboot
+        figures = [f"{row['ready']:.1f} | {row['connections']:,.0f}" for row in pair]
+        assert f"| {' | '.join(figures)} |" in PAGES["compare"]
+    assert f"six nodes, in a median of {far['ready']:.1f} s" in PAGES["compare"]
+
+
 def test_the_spread_is_that_of_the_benchmark() -> None:
     [row] = json.loads((ROOT / "benchmarks/results/spread.json").read_text())["spread"]
     seconds = [run["ready"] for run in row["runs"]]
