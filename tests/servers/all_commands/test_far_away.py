@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import signal
 from collections.abc import Iterator
@@ -13,6 +14,9 @@ import yaml
 from redis.cluster import RedisCluster
 
 from clusterboot.core.nodes.borrowed import NODE_TIMEOUT
+from clusterboot.runner.access import TimeLimits, load_access
+from clusterboot.wire import client as wire_client
+from clusterboot.wire.ask import PING
 from tests.conftest import need
 from tests.harness.cli import Outcome, launch
 from tests.harness.distance import Distance
@@ -109,12 +113,18 @@ def test_status_blames_only_the_node_that_is_stopped(far: Far) -> None:
     assert "remove 'tls'" not in json.dumps(outcome.json())
 
 
-def test_a_stall_while_connecting_fails_no_command(far: Far) -> None:
-    with launch("up", far.file(replicas=1), "--dry-run") as process:
-        far.nodes.until(lambda: far.link.connections, "it connects")
-        far.link.stall(2.0)
-        outcome = finish(process)
-    assert outcome.exit == 0, outcome
+def test_the_tls_handshake_and_the_login_each_get_the_time_to_connect(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Otherwise one stall while connecting fails a run. Here, the steps take 4.2 s and 2.1 s."""
+    monkeypatch.setattr(wire_client, "CONNECT_SECONDS", 6.0)
+    with (
+        TlsServers(need("redis70"), 1, password=PASSWORD) as servers,
+        Distance(servers.tls_addresses, 2.1) as link,
+    ):
+        access = load_access(servers.file(link.addresses), TimeLimits())
+        asking = access.with_fleet(lambda fleet: fleet.ask(link.addresses[0], PING), on_exchange=None)
+        assert asyncio.run(asking) == ["PONG"]
 
 
 def test_a_roll_restarts_every_node(far: Far) -> None:
