@@ -131,15 +131,15 @@ def with_distance(fleet: Asker, seconds: float) -> float:
     return seconds + _ROUND_TRIPS_PER_WAIT * fleet.distance
 
 
-async def round_trip_seconds(fleet: Asker, name: str) -> float:
-    """Return the round-trip time of a PING to a node.
+async def round_trip_seconds(fleet: Asker, name: str, command: Command = PING) -> float:
+    """Return the round-trip time of a cheap command to a node.
 
     This takes the fastest of three tries, to leave out the delays that a busy machine adds.
     """
     best = inf
     for _ in range(3):
         start = now()
-        await fleet.ask(name, PING)
+        await fleet.ask(name, command)
         best = min(best, now() - start)
     return best
 

@@ -24,6 +24,8 @@ from clusterboot.wire.ask import now
 _START_FRACTION = 0.9
 # Nudging also starts when the number of such pairs has not grown for this many seconds.
 _STALL_SECONDS = 1.0
+# The same while many links are still being opened, because a nudge would make the nodes drop those links.
+_OPENING_STALL_SECONDS = 5.0
 # Pings in the first batch. Two cores can answer them in a fifth of a second.
 _FIRST_PINGS = 2_000
 # A batch does not grow beyond this fraction of the nodes. If most nodes have the low timeout and the host
@@ -47,7 +49,7 @@ class Nudges:
         self._pings_per_batch = float(_FIRST_PINGS)
         self._nudged_at: dict[str, float] = {}
         self._answer_seconds: deque[float] = deque(maxlen=_RECENT_LOOKS)
-        self._known_pairs = 0  # how many pairs know each other; the highest value so far
+        self._linked_pairs = 0  # how many pairs have a link; the highest value so far
         self._grew_at = now()
 
     async def after_look(self, watch: Watch) -> bool:
@@ -90,15 +92,17 @@ class Nudges:
         # A node knows a peer before their link is open, and with TLS that can take seconds. Only the looks at
         # a small cluster show all links.
         pairs = watch.verdict.links + len(watch.views) if watch.is_small else watch.known_total
-        if pairs > self._known_pairs:
-            self._known_pairs = pairs
+        if pairs > self._linked_pairs:
+            self._linked_pairs = pairs
             self._grew_at = now()
 
     def _is_linking(self, watch: Watch) -> bool:
         """Return whether the nodes are still finding each other."""
-        is_growing = now() < self._grew_at + _STALL_SECONDS
         all_pairs = len(watch.views) ** 2  # each node also counts itself as known
-        return is_growing and self._known_pairs < _START_FRACTION * all_pairs
+        are_links_opening = self._linked_pairs < _START_FRACTION * watch.known_total
+        stall_seconds = _OPENING_STALL_SECONDS if are_links_opening else _STALL_SECONDS
+        is_growing = now() < self._grew_at + stall_seconds
+        return is_growing and self._linked_pairs < _START_FRACTION * all_pairs
 
     def _due_nodes(self, watch: Watch) -> list[str]:
         """Return the nodes to nudge, starting with the node that has waited longest.

@@ -226,7 +226,7 @@ async def test_nodes_are_nudged_if_they_find_no_more_nodes_or_are_always_slow() 
 
 async def test_no_node_is_nudged_while_nodes_that_know_each_other_are_still_opening_links() -> None:
     nudges = Nudges(Machine(9_000))
-    for fraction, is_nudged in ((0.3, False), (0.6, False), (1.0, True)):
+    for fraction, is_nudged in ((0.3, False), (0.6, False), (0.6, False), (1.0, True)):
         watch = look()
         watch.is_small = True
         watch.verdict.links = int(fraction * 300 * 299)
