@@ -17,7 +17,8 @@ def test_the_high_timeout_grows_with_the_number_of_pairs() -> None:
     ("nodes", "link_seconds", "timeout", "is_high"),
     [
         (3, 0.01, 337, False),
-        (6, 0.016, 437, False),
+        (6, 0.016, 337, False),
+        (8, 0.016, 437, False),
         (6, 0.1, 3_037, True),
         (12, 0.01, 1_337, True),
         (30, 0.016, 13_937, True),
