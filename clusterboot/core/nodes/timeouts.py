@@ -45,6 +45,10 @@ def first_timeout(node_count: int, tls_link_seconds: float = 0.0) -> int:
     if node_count > FEW_NODES:
         plain_ms = 2 * node_count**2 // _LINKS_PER_MS
         return _clamp_with_suffix(max(plain_ms, tls_ms))
+    if tls_ms and node_count > 16:
+        # This many links take seconds, in which other load may start. The nodes are nudged in any case, so a
+        # wider margin costs no time.
+        return _clamp_with_suffix(3 * tls_ms)
     if not is_high(tls_ms):
         # So few links need no margin, because gossip reveals them over several ticks anyway. And a timeout
         # above 0.5 s would delay the moment at which the primaries serve clients.

@@ -27,7 +27,7 @@ async def tls_link_seconds(fleet: Asker, views: Views) -> float:
         return 0.0
     name = with_tls[0]
     try:
-        # `fleet.distance` would not do: on a busy host, it includes the very delay that is to be measured.
+        # `fleet.distance` would not do: on a busy host, it includes the very delay that this measures.
         round_trip = await round_trip_seconds(fleet, name, CLUSTER_INFO)  # PING would need another ACL rule
         start = now()
         with fleet.separate_connections() as fresh:

@@ -21,7 +21,7 @@ def test_the_high_timeout_grows_with_the_number_of_pairs() -> None:
         (8, 0.016, 437, False),
         (6, 0.1, 3_037, True),
         (12, 0.01, 1_337, True),
-        (30, 0.016, 13_937, True),
+        (30, 0.016, 41_037, True),
         (60, 0.03, 60_037, True),
         (81, 0.01, 60_037, True),
     ],
