@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from clusterboot.core.nodes.timeouts import FEW_NODES
 from clusterboot.core.up.run import Run
-from clusterboot.wire.ask import ask_all, poll_while
+from clusterboot.wire.ask import ask_all, now, poll_while, with_distance
 from clusterboot.wire.replies import Command, Reply
 
 _CLUSTER_SLOTS: Command = ("CLUSTER", "SLOTS")
@@ -22,6 +22,10 @@ _BOOSTED_SECONDS = 1.5
 # The limit if clusterboot runs the servers itself. With default timers, nodes ping each other about every
 # 7.5 s.
 _LOCAL_SECONDS = 10.0
+# Nudges make busy nodes drop their links (see `nudges`), so they are sent sparingly.
+_NUDGED_AT_ONCE = 16
+_NUDGE_PAUSE_SECONDS = 0.6
+_BUSY_SECONDS = 0.25
 
 
 async def wait_for_listing(run: Run, *, boosted: bool) -> bool:
@@ -34,15 +38,21 @@ async def wait_for_listing(run: Run, *, boosted: bool) -> bool:
         return True
     behind = list(views)
     failed = False
+    next_nudge_at = now()
 
     async def is_pending() -> bool:
-        nonlocal behind, failed
+        nonlocal behind, failed, next_nudge_at
+        start = now()
         replies, away = await ask_all(behind, lambda name: run.fleet.ask(name, _CLUSTER_SLOTS))
         behind = [name for name, [reply] in replies.items() if _omits_any(reply, replica_ids)]
         failed = bool(away)
         if failed or not behind:
             return False
-        await run.boost.nudge(behind)  # only nodes with a high timeout need that
+        is_busy = now() - start > with_distance(run.fleet, _BUSY_SECONDS)
+        if not is_busy and now() >= next_nudge_at:
+            await run.boost.nudge(behind[:_NUDGED_AT_ONCE])  # only nodes with a high timeout need that
+            behind = behind[_NUDGED_AT_ONCE:] + behind[:_NUDGED_AT_ONCE]
+            next_nudge_at = now() + _NUDGE_PAUSE_SECONDS
         return True
 
     await poll_while(is_pending, seconds, _POLL_SECONDS)

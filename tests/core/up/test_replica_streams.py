@@ -37,6 +37,7 @@ class Shard:
         self.stream_at = now() + late
         self.denied, self.slots, self.dead = denied, slots, dead
         self.sent = []
+        self.distance = 0.0
 
     async def ask(self, name, *commands, **_options):
         self.sent += [command[0] for command in commands]
