@@ -44,9 +44,9 @@ async def find_differences(readers: Readers, keys: Keys, sizes: list[int]) -> di
             not_dumped.add(key)
             if not difference:
                 continue
-            holder = readers.target if source_ttl == MISSING else readers.source
+            holder, other = reversed(readers) if source_ttl == MISSING else readers
             # A key that exists on only one side may be a hash whose fields have all expired, so check it.
-            if holder.supports_field_ttls:
+            if holder.supports_field_ttls and not other.is_empty:
                 unsettled[key] = _ON_BOTH_SIDES
             else:
                 differing[key] = difference

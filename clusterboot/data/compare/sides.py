@@ -100,7 +100,7 @@ class Keys(NamedTuple):
 
 
 class Reader:
-    """Reads keys in one database of a side."""
+    """Reads keys in one database of a side. If that database `is_empty`, only `ask` may be called."""
 
     def __init__(self, side: Side, database: int, stack: AsyncExitStack) -> None:
         self._session = side.session
@@ -108,7 +108,7 @@ class Reader:
         has_keys = any(view.databases.get(database) for view in side.owners)
         # An empty database is not queried, because a cluster may not even have that database. Database 0 is
         # the exception, because it always exists.
-        self._is_empty = database > 0 and not has_keys
+        self.is_empty = database > 0 and not has_keys
         self.supports_field_ttls = any(
             view.version[:2] >= _FIELD_TTLS_SINCE[view.kind] for view in side.owners
         )
@@ -119,7 +119,7 @@ class Reader:
 
     async def ask(self, command: str, keys: Keys) -> list[Any]:
         """Return each key's reply to a command such as DUMP. The reply must not be a list."""
-        if self._is_empty:
+        if self.is_empty:
             reply = MISSING if command == "PTTL" else None
             return [reply] * len(keys.slots)
         with self._session.rewording_errors():

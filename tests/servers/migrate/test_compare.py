@@ -152,3 +152,13 @@ def test_evictions_are_named_if_they_can_explain_missing_keys(cluster):
         assert "19 of the 20 keys" in problem["message"]
     copy.ok(0, "FLUSHALL")
     assert compare(cache, copy, 0)["warnings"] == []
+
+
+@pytest.mark.parametrize("kind", ["redis810", "valkey91"])
+def test_keys_in_a_database_that_the_other_side_lacks_are_named(cluster, kind):
+    standalone, sharded = server(cluster, kind=kind), cluster(1, kind=kind).form()
+    with Connection(standalone.address) as client:
+        client.call_all([("SELECT", 1), ("SET", "stray", 1), ("HSET", "cart", "apples", 1)])
+    for sides in ((standalone.path, sharded.path), (sharded.path, standalone.path)):
+        differences = run("compare", *sides, "-o", "json", exit=6).json()["differences"]
+        assert sorted((row["key"], row["database"]) for row in differences) == [("cart", 1), ("stray", 1)]
