@@ -89,6 +89,13 @@ class WriteRate(NamedTuple):
     size: int
 
 
+class BacklogCover(NamedTuple):
+    """For how many `seconds` the source's replication backlog keeps writes, and the bytes for a minute."""
+
+    seconds: float
+    size_for_a_minute: int
+
+
 class Discarded(NamedTuple):
     """What `--existing discard` does with the target's keys. A key is `deleted` if the source lacks it."""
 
@@ -106,7 +113,9 @@ class MigrateResult(NamedTuple):
     yet.
 
     The comparison skipped the `changing` keys, and had no answer for the `uncomparable` ones. The cutover
-    checked the `replayed` keys by length. Only a dry run measures the `write_rate`.
+    checked the `replayed` keys by length. Only a dry run measures the `write_rate` and the `backlog`.
+
+    `no_way_back` is a sentence that says why the keys could not be migrated back. It is empty if they could.
     """
 
     copy: RestoreResult = RestoreResult()
@@ -123,3 +132,5 @@ class MigrateResult(NamedTuple):
     uncomparable: int = 0
     replayed: int = 0
     write_rate: WriteRate | None = None
+    backlog: BacklogCover | None = None
+    no_way_back: str = ""

@@ -3,18 +3,20 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Coroutine, Iterable
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Coroutine, Iterable, Mapping
+from contextlib import ExitStack, asynccontextmanager
 
+from clusterboot.base.causes import Cause
 from clusterboot.base.deadline import Deadline
 from clusterboot.base.wording import duration
 from clusterboot.core.nodes.views import Views
 from clusterboot.core.observe.investigate import find_away
+from clusterboot.core.observe.look import waiting_note
 from clusterboot.core.safety.absent_nodes import with_status_first_hint
 from clusterboot.data.scan_gate import ScanGate
 from clusterboot.data.selection import ALL_KEYS, Selection
 from clusterboot.errors import Exit, NodeFailed, OutOfTime, Problem, not_ready
-from clusterboot.events import Phase, PhaseName, Reporter, Warnings
+from clusterboot.events import Note, Phase, PhaseName, Reporter, Warnings
 from clusterboot.topology import Topology
 from clusterboot.wire.ask import Asker
 from clusterboot.wire.pauses import call_after_pauses
@@ -73,6 +75,18 @@ class Session:
         """Return the problems of the nodes that do not answer."""
         problems = await find_away(self.fleet, self.topology.names)
         return [self.reword(problem) for problem in problems]
+
+    @asynccontextmanager
+    async def waiting_out(self, causes: Cause) -> AsyncIterator[None]:
+        """Wait out these kinds of trouble during the block, in this session and in its `sources`."""
+
+        def show(problems: Mapping[str, Problem]) -> None:
+            self.report(waiting_note(problems) if problems else Note(""))
+
+        with ExitStack() as stack:
+            for session in (self, *self.sources):
+                stack.enter_context(session.fleet.outages.waiting_out(causes, show))
+            yield
 
     @asynccontextmanager
     async def running(self, *others: Session, has_own_nodes: bool = True) -> AsyncIterator[None]:

@@ -85,6 +85,9 @@ _EMPTY_RESULT: Mapping[str, Document] = {
         "deleted": 0,
         "writes_per_second": None,
         "write_bytes_per_second": None,
+        "backlog_seconds": None,
+        "backlog_bytes_for_a_minute": None,
+        "no_way_back": None,
         "pause_seconds": None,
         "fenced": False,
     },
@@ -308,6 +311,10 @@ def migrate(
     rate = result.write_rate
     document["writes_per_second"] = rate.writes if rate else None
     document["write_bytes_per_second"] = rate.size if rate else None
+    backlog = result.backlog
+    document["backlog_seconds"] = round(backlog.seconds, 1) if backlog else None
+    document["backlog_bytes_for_a_minute"] = backlog.size_for_a_minute if backlog else None
+    document["no_way_back"] = result.no_way_back or None
     document["pause_seconds"] = None if pause_seconds is None else round(pause_seconds, 3)
     document["fenced"] = result.fenced
     return document

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Iterable
+from math import ceil
 
 from clusterboot.base.wording import count_of, megabytes, milliseconds, quoted_key
-from clusterboot.data.results import BackupResult, CompareResult, MigrateResult, RestoreResult
+from clusterboot.data.results import BacklogCover, BackupResult, CompareResult, MigrateResult, RestoreResult
 from clusterboot.render.page import BAD, DIM, GOOD, HEADING, Page
 from clusterboot.render.words import (
     MAX_MESSAGE,
@@ -129,6 +130,12 @@ def migrate(page: Page, result: MigrateResult, source: str, target: str, *, swit
             if rate.size >= 1_000_000:
                 writes += f" ({megabytes(rate.size)}/s)"
             page.line(f"  the source can be followed and fenced; right now, it gets {writes}", hang=4)
+        if result.backlog:
+            page.line(f"  {_backlog_summary(result.backlog)}", hang=4)
+        if result.no_way_back:
+            page.line(
+                f"  once clients write to the target, {sanitize(result.no_way_back, MAX_MESSAGE)}", hang=4
+            )
         return
     page.line(("● Migrated", _SUCCESS), f" {direction} in {format_seconds(copy.seconds)}: {summary}")
     done = f"{large_count(result.followed, 'write')} followed, {large_count(result.compared, 'key')} compared"
@@ -145,6 +152,12 @@ def migrate(page: Page, result: MigrateResult, source: str, target: str, *, swit
         )
     advice = "stop the source once no client uses it: it refuses writes, but a restart can lift the fence"
     page.line(("  → ", DIM), advice, hang=4)
+
+
+def _backlog_summary(backlog: BacklogCover) -> str:
+    covered = f"{backlog.seconds:.1f} s" if backlog.seconds < 10 else f"{backlog.seconds:,.0f} s"
+    setting = f"repl-backlog-size {ceil(backlog.size_for_a_minute / 2**20)}mb"
+    return f"if a connection breaks, its backlog keeps {covered} of writes; a minute needs '{setting}'"
 
 
 def _add_discarded(page: Page, result: MigrateResult) -> None:

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple, Protocol, TypeVar
 from clusterboot.base.x509 import Certificate
 from clusterboot.errors import NodeFailed, Problem
 from clusterboot.topology import Node, Tls
+from clusterboot.wire.outages import Outages
 from clusterboot.wire.raw import RawConnection
 from clusterboot.wire.replies import Command, Rejected, Reply, raise_errors, with_command
 
@@ -61,6 +62,7 @@ class Asker(Protocol):
 
     peer_cache: dict[tuple[str, ...], Any]
     tls: Tls | None
+    outages: Outages
 
     @property
     def distance(self) -> float:

@@ -1,6 +1,7 @@
 """Manages the connections to all nodes in a topology: connects, sends commands, and explains failures.
 
-A failed command is never resent. The main loop first checks the nodes and then decides what to do.
+A failed command is not resent: the main loop first checks the nodes and then decides what to do. The only
+exception is a run that copies or compares keys, which asks for that (see `outages`).
 """
 
 from __future__ import annotations
@@ -26,6 +27,7 @@ from clusterboot.wire import failures
 from clusterboot.wire.ask import ANSWER_SECONDS, PING, Pacing, now, with_distance
 from clusterboot.wire.connection import Connection, exchange
 from clusterboot.wire.open_files import raise_nofile_limit
+from clusterboot.wire.outages import BUSY, OUTAGE_SECONDS, Outages, raise_if_not_run
 from clusterboot.wire.pauses import timeout_without_pauses
 from clusterboot.wire.raw import RawConnection
 from clusterboot.wire.replies import Command, Login, Rejected, Reply, hide_secrets, slow_reply_problem
@@ -121,6 +123,7 @@ class Fleet:
         self._pools: dict[str, list[_Link]] = {}
         self._prefetched: dict[tuple[str, tuple[Command, ...]], asyncio.Task[list[Reply]]] = {}
         self.peer_cache: dict[tuple[str, ...], Any] = {}
+        self.outages = Outages()
 
     @property
     def distance(self) -> float:
@@ -227,6 +230,8 @@ class Fleet:
         if the node is unreachable, rejects the credentials or does not answer in time. The next `ask` then
         reconnects.
         """
+        if self.outages.waits_out(name, Cause.SILENT):
+            return await self._ask_through_outages(name, commands, pacing)
         prefetched = self._prefetched.pop((name, commands), None)
         if prefetched is None:
             return await self._ask(self._links[name], commands, timeout, pacing)
@@ -237,6 +242,16 @@ class Fleet:
             # Ask again. The prefetch may have timed out only because this process was busy importing modules.
             return await self._ask(self._links[name], commands, timeout, pacing)
         return await prefetched
+
+    async def _ask_through_outages(
+        self, name: str, commands: tuple[Command, ...], pacing: Pacing | None
+    ) -> list[Reply]:
+        async def attempt() -> list[Reply]:
+            replies = await self._ask(self._links[name], commands, OUTAGE_SECONDS, pacing)
+            raise_if_not_run(name, replies, BUSY)
+            return replies
+
+        return await self.outages.outlast(name, attempt)
 
     async def ask_parallel(
         self, name: str, *commands: Command, timeout: float = ANSWER_SECONDS

@@ -163,7 +163,10 @@ def _take_string_lines(size: int, lines: Iterable[bytes]) -> list[bytes]:
 
 
 class RawConnection:
-    """An open connection to a node. Every failure raises NodeFailed. The caller sets the time limit."""
+    """An open connection to a node. Every failure raises NodeFailed. The caller sets the time limit.
+
+    `failure` says why the connection broke during a request. It cannot be used after that.
+    """
 
     def __init__(
         self,
@@ -179,11 +182,12 @@ class RawConnection:
         self._user = user
         self._explain = explain
         self._on_exchange = on_exchange
+        self.failure: Problem | None = None
 
     @property
     def closed(self) -> bool:
-        """Whether the node has closed the connection, or something in between has reset it."""
-        return self._reader.at_eof() or self._reader.exception() is not None
+        """Whether the connection has failed, the node has closed it, or something in between has reset it."""
+        return self.failure is not None or self._reader.at_eof() or self._reader.exception() is not None
 
     async def ask(
         self,
@@ -450,24 +454,36 @@ class RawConnection:
             on_progress(len(chunk))
         return b"".join(parts)
 
-    async def psync(self) -> int:
-        """Request an RDB file, and return its replication offset once the server has forked."""
+    async def psync(self) -> tuple[bytes, int]:
+        """Request an RDB file, and return its replication ID and offset once the server has forked."""
         async with self._translate_errors():
-            start = asyncio.get_running_loop().time()
-            self._writer.write(encode_command(b"PSYNC", b"?", b"-1"))
-            answer = await self._read_line()
-            if self._on_exchange is not None:
-                exchange = Exchange(
-                    node=self.node,
-                    command="PSYNC ? -1",
-                    reply=answer[1:].decode(errors="replace"),
-                    failed=answer.startswith(b"-"),
-                    seconds=asyncio.get_running_loop().time() - start,
-                )
-                self._on_exchange(exchange)
+            answer = await self._send_psync(b"?", -1)
             self._expect(b"+FULLRESYNC", answer)
-            _, _replication_id, offset, *_ = answer.split()
-            return int(offset)
+            _, replication_id, offset, *_ = answer.split()
+            return replication_id, int(offset)
+
+    async def resume_psync(self, replication_id: bytes, offset: int) -> bool:
+        """Request the replication stream after `offset`, and return whether the server will send it."""
+        async with self._translate_errors():
+            answer = await self._send_psync(replication_id, offset + 1)
+            self._expect(b"+", answer)
+            return answer == b"+CONTINUE " + replication_id  # another ID means that it has failed over
+
+    async def _send_psync(self, replication_id: bytes, offset: int) -> bytes:
+        start = asyncio.get_running_loop().time()
+        words = (b"PSYNC", replication_id, b"%d" % offset)
+        self._writer.write(encode_command(*words))
+        answer = await self._read_line()
+        if self._on_exchange is not None:
+            exchange = Exchange(
+                node=self.node,
+                command=b" ".join(words).decode(errors="replace"),
+                reply=answer[1:].decode(errors="replace"),
+                failed=answer.startswith(b"-"),
+                seconds=asyncio.get_running_loop().time() - start,
+            )
+            self._on_exchange(exchange)
+        return answer
 
     async def rdb_file(self) -> AsyncGenerator[bytes]:
         """Yield the file that `psync` requested, in chunks."""
@@ -536,5 +552,5 @@ class RawConnection:
         try:
             yield
         except (OSError, ValueError) as error:
-            problem = await self._explain(error)
-            raise NodeFailed(problem) from error
+            self.failure = await self._explain(error)
+            raise NodeFailed(self.failure) from error

@@ -36,6 +36,7 @@ from clusterboot.data.sources.rdb_files import rdb_files
 from clusterboot.errors import NodeFailed, Problem, node_problem
 from clusterboot.local.binary import Binary
 from clusterboot.topology import Node, Topology
+from clusterboot.wire.outages import Outages
 from clusterboot.wire.raw import RawConnection
 from clusterboot.wire.replies import Command, Rejected, Reply, with_command
 from tests.models.fake_node import array, bulk
@@ -191,6 +192,7 @@ class KeyFleet:
     def __init__(self, world: KeyWorld) -> None:
         self.peer_cache: dict[tuple[str, ...], Any] = {}
         self.distance = 0.0
+        self.outages = Outages()
         self._world = world
         self._aliases: dict[str, str] = {}
 

@@ -40,7 +40,7 @@ def received(data, size, read):
 
 
 async def whole_file(connection):
-    assert await connection.psync() == 0
+    assert await connection.psync() == (b"id", 0)
     return b"".join([piece async for piece in connection.rdb_file()])
 
 
@@ -163,4 +163,4 @@ def test_big_elements_arrive_if_there_is_memory_for_them():
 
 
 def test_further_words_do_not_change_the_replication_offset():
-    assert received(b"+FULLRESYNC id 5000 1\r\n", 100, RawConnection.psync) == 5000
+    assert received(b"+FULLRESYNC id 5000 1\r\n", 100, RawConnection.psync) == (b"id", 5000)

@@ -248,7 +248,9 @@ class _Run:
         if answer not in ("y", "yes"):
             raise Refused.of("not-confirmed", "nothing was changed.")
 
-    async def confirm(self, progress: Callable[[], FollowProgress], obstacles: Sequence[Problem]) -> None:
+    async def confirm(
+        self, progress: Callable[[], FollowProgress], obstacles: Sequence[Problem], no_way_back: str
+    ) -> None:
         """Return once the cutover may begin.
 
         This is called again if a new warning follows the answer, or if `obstacles` prevent the cutover.
@@ -258,6 +260,8 @@ class _Run:
                 note = "From the cutover on, even if this run is killed, the source refuses writes. "
                 note += f"To undo that:\n{words.escape(self._undo_line)}"
                 self._shell.note(note)
+                if no_way_back:
+                    self._shell.note(words.escape(f"Once clients write to the target, {no_way_back}."))
                 self._undo_line_shown = True
             if self._yes:
                 return

@@ -30,7 +30,7 @@ MAX_FULL_REPLIES = 32
 # Max nodes that one look queries at the same time.
 _MAX_NODES_AT_ONCE = 512
 
-# The progress text for each cause in Cause.MAY_CLEAR.
+# The progress text for each cause that a run waits out.
 _WAIT_REASONS = {
     Cause.UNRESOLVED: "hostname does not resolve",
     Cause.NOT_LISTENING: "connection refused",
@@ -41,6 +41,7 @@ _WAIT_REASONS = {
     Cause.TOO_MANY_CLIENTS: "too many clients",
     Cause.BUSY: "running a script",
     Cause.LOADING: "loading data",
+    Cause.CLUSTER_DOWN: "the cluster is down",
 }
 # Min seconds before a node is retried.
 _MIN_RETRY_SECONDS = 0.25

@@ -137,7 +137,7 @@ class Snapshot:
             async with self._session.fleet.raw(sender.name) as connection:
                 await _send_replconf(connection, sender)
                 self._waiting_since = now()
-                offset = await connection.psync()
+                _, offset = await connection.psync()
                 # Accept the file only if it has all the writes that the primary had at the first look.
                 if offset >= to_int(self._primary.info["master_repl_offset"]):
                     await self._count_saved_keys()

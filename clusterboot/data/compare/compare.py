@@ -11,11 +11,12 @@ from clusterboot.data.results import CompareResult
 from clusterboot.data.session import Session
 from clusterboot.data.sources.live_session import LiveSession
 from clusterboot.errors import Refused, refusal, warning
+from clusterboot.wire.outages import STALLS_AND_RESETS
 
 
 async def compare(session: Session, source: LiveSession, target: LiveSession) -> CompareResult:
     """Compare all keys in all databases, and return the differences."""
-    async with session.running(source, target, has_own_nodes=False):
+    async with session.running(source, target, has_own_nodes=False), session.waiting_out(STALLS_AND_RESETS):
         session.begin_phase("look", f"{source.name} and {target.name}", "checking the nodes")
         source_side = await look_at_side(source)
         target_side = await look_at_side(target)

@@ -68,6 +68,7 @@ async def look_at_side(session: LiveSession) -> Side:
     """Look at a server or cluster, and return it as a `Side`. Raises unless all its slots are served."""
     keys = await live_source(session)
     views = await keys.look()
+    session.fleet.outages.depend_on(view.name for view in slot_owners(views))
     return Side(session=session, keys=keys, views=views)
 
 
@@ -104,7 +105,7 @@ class Reader:
 
     def __init__(self, side: Side, database: int, stack: AsyncExitStack) -> None:
         self._session = side.session
-        self._router = Router(side.session, side.views, database, stack)
+        self._router = Router(side.session, side.views, database, stack, writes=False)
         has_keys = any(view.databases.get(database) for view in side.owners)
         # An empty database is not queried, because a cluster may not even have that database. Database 0 is
         # the exception, because it always exists.

@@ -8,6 +8,7 @@ fence, which makes the source reject writes. Once the fence is up, the source's 
 from __future__ import annotations
 
 import asyncio
+import os
 from collections.abc import Iterator
 from contextlib import suppress
 
@@ -32,6 +33,7 @@ from clusterboot.data.shards import replicas_of, slot_owners
 from clusterboot.errors import NodeFailed, OutOfTime, Problem, node_problem, not_ready, raise_problems
 from clusterboot.events import Note
 from clusterboot.wire.ask import INFO_REPLICATION, ask_all, finish_tasks, now, poll_while
+from clusterboot.wire.outages import NO_TROUBLE
 
 # Fencing and the rest of the cutover may take the max pause plus this many seconds. The limit is short
 # because clients get errors once the fence is up.
@@ -47,7 +49,8 @@ class Cutover:
     """Checks both sides of a migration, and performs the cutover.
 
     The views in `source` and `target` are from the start of the migration, and include all members.
-    `pause_seconds` is how long writes had to wait. It is None until the cutover has succeeded.
+    `pause_seconds` is how long writes had to wait. It is None until the cutover has succeeded. `feed_name` is
+    the client name for this run's feeds.
     """
 
     def __init__(
@@ -65,22 +68,31 @@ class Cutover:
         self._flushes_at_start: dict[str, int] = {}
         self._pauses = Pauses()
         self.pause_seconds: float | None = None
+        self.feed_name = f"{refusals.FEED_NAME}-{os.urandom(4).hex()}"
 
-    async def check_source(self, *, attached: bool) -> list[refusals.SourceNode]:
+    async def check_source(self) -> list[refusals.SourceNode]:
         """Return the source's nodes. Raises if they cannot be followed or fenced."""
         nodes = await self._read_source_nodes()
-        raise_problems(refusals.source_refusals(nodes, attached=attached))
+        raise_problems(refusals.source_refusals(nodes, self.feed_name))
         return nodes
 
+    async def check_source_primaries(self) -> None:
+        """Like `check_source`, but without the replicas, which may be away until the cutover."""
+        owners = self._latest_source_views.only(self._source_owner_names)
+        nodes = await self._read_unfenced(await with_fence_settings(self._source.session, owners))
+        raise_problems(refusals.source_refusals(nodes, self.feed_name))
+
     async def _read_source_nodes(self) -> list[refusals.SourceNode]:
-        """Return the source's nodes. Raises Refused if any is fenced."""
-        session = self._source.session
-        views = await with_fence_settings(session, self._latest_source_views)
-        self._latest_source_views = views
+        """Return all of the source's nodes, and keep their settings for the fence."""
+        self._latest_source_views = await with_fence_settings(self._source.session, self._latest_source_views)
+        return await self._read_unfenced(self._latest_source_views)
+
+    async def _read_unfenced(self, views: Views) -> list[refusals.SourceNode]:
+        """Return these nodes of the source. Raises Refused if any is fenced."""
         fenced = [name for name, view in views.items() if is_fenced(view)]
         if fenced:
             raise_problems([fenced_problem(fenced)])
-        return await read_source_nodes(session, views, self._commands)
+        return await read_source_nodes(self._source.session, views, self._commands)
 
     @property
     def target_views(self) -> Views:
@@ -201,7 +213,7 @@ class Cutover:
             nodes = await self._read_source_nodes()
         except NodeFailed as failed:
             return list(failed.problems)
-        return list(refusals.source_refusals(nodes, attached=True))
+        return list(refusals.source_refusals(nodes, self.feed_name))
 
     async def _wait_for_replicas(self, seconds: float) -> None:
         """Raise NodeFailed unless the target's replicas catch up within `seconds`.
@@ -242,12 +254,24 @@ class Cutover:
                 return obstacles
             if behind := await following.catch_up(max_pause):
                 return [behind]
-            too_slow = await self._pause_and_fence(following, max_pause)
+            if not await self._connections_work(following):
+                continue
+            async with self._session.waiting_out(NO_TROUBLE):  # the source's clients would wait too
+                too_slow = await self._pause_and_fence(following, max_pause)
             if not too_slow:
                 return []
             pauses_left -= 1
             if not pauses_left:
                 return [too_slow]
+
+    async def _connections_work(self, following: Following) -> bool:
+        """Use the connections that the cutover needs, because one that has broken while idle would end it."""
+        await following.check_connections()
+        try:
+            await self._read_members()
+        except NodeFailed:  # `_find_obstacles` will reconnect, or report the member
+            return False
+        return True
 
     async def _pause_and_fence(self, following: Following, max_pause: float) -> Problem | None:
         """Cut over. If the pause is too short for the remaining work, end it instead, and return why."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from math import ceil, inf
 
 from clusterboot.base.wording import duration, milliseconds, quoted_key
@@ -12,6 +12,8 @@ from clusterboot.errors import Problem, not_ready, refusal, warning
 # One round of copying may take at most this share of the pause. The reason is that a cutover needs two rounds
 # and a few checks.
 ROUND_SHARE = 1 / 4
+# A round takes at least this much longer than its round trips.
+_WORK_FACTOR = 1.1
 # The highest value that --max-pause accepts, in seconds.
 LONGEST_PAUSE = 60
 # An attempt ends once the remaining work has not shrunk for this many seconds, and also for this many rounds.
@@ -110,16 +112,38 @@ def _or_longer_pause(round_seconds: float, max_pause: float) -> str:
 
 
 def distance_refusal(source_seconds: float, target_seconds: float, max_pause: float) -> Problem | None:
-    """Return a refusal if the round trips to both sides alone would make a round too slow."""
-    round_seconds = 2 * (source_seconds + target_seconds)  # assume two round trips to each side
+    """Return a refusal if the round trips to both sides would make even a round of plain copies too slow."""
+    round_seconds = 2 * (source_seconds + target_seconds)
     if round_seconds <= ROUND_SHARE * max_pause:
         return None
-    message = (
-        f"a round trip takes {milliseconds(source_seconds)} to the source and {milliseconds(target_seconds)} "
-    )
-    message += f"to the target, too long for a pause of {duration(max_pause)}."
-    hint = f"run clusterboot closer to them{_or_longer_pause(round_seconds, max_pause)}"
-    return refusal("cannot-follow", message, hint=hint)
+    message = f"{_distances(source_seconds, target_seconds)}, too long for a pause of {duration(max_pause)}."
+    return refusal("cannot-follow", message, hint=_distance_hint(source_seconds, target_seconds, max_pause))
+
+
+def distance_warnings(source_seconds: float, target_seconds: float, max_pause: float) -> Iterator[Problem]:
+    """Yield a warning if the round trips would make a round of mixed writes too slow."""
+    if _mixed_round_seconds(source_seconds, target_seconds) > ROUND_SHARE * max_pause:
+        message = f"{_distances(source_seconds, target_seconds)}, "
+        message += f"so the cutover may never fit in a pause of {duration(max_pause)}."
+        hint = _distance_hint(source_seconds, target_seconds, max_pause)
+        yield warning("pause-too-short", message, hint=hint)
+
+
+def _mixed_round_seconds(source_seconds: float, target_seconds: float) -> float:
+    """Estimate a round: it reads the offset and the keys, and replays, checks memory, copies and deletes."""
+    return _WORK_FACTOR * (2 * source_seconds + 4 * target_seconds)
+
+
+def _distances(source_seconds: float, target_seconds: float) -> str:
+    to_source = milliseconds(source_seconds)
+    to_target = milliseconds(target_seconds)
+    return f"a round trip takes {to_source} to the source and {to_target} to the target"
+
+
+def _distance_hint(source_seconds: float, target_seconds: float, max_pause: float) -> str:
+    round_seconds = _mixed_round_seconds(source_seconds, target_seconds)
+    farther_side = "source" if source_seconds > target_seconds else "target"
+    return f"run clusterboot closer to the {farther_side}{_or_longer_pause(round_seconds, max_pause)}"
 
 
 def slow_round_problem(round_seconds: float, slow_keys: Mapping[bytes, float], max_pause: float) -> Problem:

@@ -1,24 +1,19 @@
-"""Reads a primary's replication stream (the feed), as a replica would, to learn which keys change."""
+"""Collects and parses a primary's replication stream (the feed), to learn which keys change."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager
 from typing import cast
 
-from clusterboot.base.deadline import note_progress
-from clusterboot.core.nodes.parsing import parse_fields
-from clusterboot.core.nodes.saves import save_progress
 from clusterboot.core.nodes.views import View
 from clusterboot.data.migrate.cutover_timing import overflow_problem
-from clusterboot.data.migrate.refusals import CHECK_SOURCE, FEED_NAME
-from clusterboot.data.session import running_alongside
+from clusterboot.data.migrate.refusals import CHECK_SOURCE
+from clusterboot.data.migrate.replication_link import ReplicationLink, WritesMissed
 from clusterboot.errors import ClusterbootError, NodeFailed, OutOfTime, node_problem
-from clusterboot.wire.ask import INFO_PERSISTENCE, Asker
+from clusterboot.wire.ask import Asker
 from clusterboot.wire.nested import parse_values
-from clusterboot.wire.raw import RawConnection, encode_command
-from clusterboot.wire.replies import raise_errors
 
 _ACK_SECONDS = 0.25
 # Max bytes of unparsed writes that a feed keeps. They wait on this machine, because they would use the
@@ -35,8 +30,8 @@ class Feed:
     The stream has arrived up to the replication offset `received`, and is parsed up to the offset `parsed`.
     """
 
-    def __init__(self, connection: RawConnection, offset: int) -> None:
-        self._connection = connection
+    def __init__(self, link: ReplicationLink, offset: int) -> None:
+        self._link = link
         self.received = offset
         self.parsed = offset
         self._chunks: list[bytes] = []
@@ -45,15 +40,19 @@ class Feed:
         self._failure: ClusterbootError | None = None
 
     async def receive(self) -> None:
-        """Collect the stream until it breaks or too much is unparsed. From then on, `wait_for` raises."""
-        node = self._connection.node
+        """Collect the stream until it is lost or too much is unparsed. From then on, `wait_for` raises."""
+        node = self._link.node
         try:
             while self.received - self.parsed <= _MAX_UNPARSED_BYTES:
-                chunk = await self._connection.read_writes()
+                chunk = await self._link.read_writes()
                 self._chunks.append(chunk)
                 self.received += len(chunk)
                 self._arrived.set()
             self._failure = OutOfTime(overflow_problem(node))
+        except WritesMissed:
+            message = f"{node} no longer has the writes that were missed while a connection was broken."
+            hint = f"raise its repl-backlog-size as --dry-run shows, and {CHECK_SOURCE}"
+            self._failure = NodeFailed(node_problem("feed-lost", message, node, hint=hint))
         except NodeFailed:
             message = f"{node} stopped sending its writes."
             hint = f"check its log, and {CHECK_SOURCE}"
@@ -66,11 +65,11 @@ class Feed:
         The primary starts its stream only after the first ACK.
         """
         while True:
-            self._connection.acknowledge_nothing()
+            self._link.acknowledge_nothing()
             await asyncio.sleep(_ACK_SECONDS)
 
     async def wait_for(self, offset: int) -> None:
-        """Wait until the stream has arrived up to `offset`. Raises if it is broken."""
+        """Wait until the stream has arrived up to `offset`. Raises if it is lost."""
         while self.received < offset and not self._failure:
             self._arrived.clear()
             await self._arrived.wait()
@@ -108,42 +107,15 @@ class Feed:
 
 
 @asynccontextmanager
-async def open_feed(fleet: Asker, primary: View) -> AsyncIterator[Feed]:
+async def open_feed(fleet: Asker, primary: View, client_name: str) -> AsyncIterator[Feed]:
     """Yield a feed that gets all of the primary's writes from this moment on. Raises NodeFailed."""
-    # Announce no server version here. If Valkey got one, its CLUSTER SETSLOT would wait for this reader.
-    capabilities = encode_command(b"REPLCONF", b"capa", b"eof", b"capa", b"psync2")
-    # Ask for an RDB file without keys. Redis 6.2 does not know that option, and sends all keys.
-    no_keys = encode_command(b"REPLCONF", b"rdb-filter-only", b"")
-    name = primary.name
-    async with fleet.raw(name) as connection:
-        naming = encode_command(b"CLIENT", b"SETNAME", FEED_NAME.encode())
-        replies = await connection.ask("CLIENT SETNAME", naming, count=1)
-        raise_errors(name, *replies)
-        replies = await connection.ask("REPLCONF", capabilities + no_keys, count=2)
-        raise_errors(name, replies[0])  # `no_keys` may be rejected
-        async with running_alongside(_note_save_progress(fleet, primary)):
-            offset = await connection.psync()
-            feed = Feed(connection, offset)
-            async for _ in connection.rdb_file():  # the file is not needed, but the stream comes after it
-                note_progress()
+    async with AsyncExitStack() as stack:
+        link = ReplicationLink(fleet, primary, client_name, stack)
+        await link.attach()
+        feed = Feed(link, link.offset)
         tasks = [asyncio.ensure_future(feed.receive()), asyncio.ensure_future(feed.acknowledge())]
         try:
             yield feed
         finally:
             for task in tasks:
                 task.cancel()
-
-
-async def _note_save_progress(fleet: Asker, primary: View) -> None:
-    """Report the primary's running save as progress, because the stream starts only after the save.
-
-    A save may take minutes.
-    """
-    while True:
-        await asyncio.sleep(1)
-        with suppress(NodeFailed):  # a node is silent while it forks
-            [reply] = await fleet.ask(primary.name, INFO_PERSISTENCE)
-            fields = parse_fields(reply)
-            # The time of the previous save tells the running save apart from earlier ones.
-            this_save = (primary.name, fields.get("rdb_last_save_time"))
-            note_progress(*save_progress(primary, fields), key=this_save)

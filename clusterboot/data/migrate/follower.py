@@ -13,8 +13,8 @@ from clusterboot.base.wording import quoted_key
 from clusterboot.core.keys.differences import MISSING, NO_TTL
 from clusterboot.core.keys.node_keys import batches
 from clusterboot.core.keys.rdb_types import may_have_inner_ttls
-from clusterboot.core.nodes.parsing import parse_fields
 from clusterboot.core.nodes.views import group_pairs, to_int
+from clusterboot.data.lasting_connection import info_fields
 from clusterboot.data.migrate.backlog import MEDIUM_KEY_BYTES, Backlog, Group, Obstacle, Replay
 from clusterboot.data.migrate.cutover_timing import overflow_problem
 from clusterboot.data.migrate.feed import Feed
@@ -87,6 +87,10 @@ class Follower:
         [info] = await self._ask_source("INFO", [_INFO_REPLICATION])
         await self._feed.wait_for(_replication_offset(info))
         await self._parse_feed()
+
+    async def check_connections(self) -> None:
+        """Return once the connections to the target work. A round without writes does not use them."""
+        await self._target.check_connections()
 
     async def _parse_feed(self) -> None:
         name = self._origin.view.name
@@ -235,8 +239,9 @@ class Follower:
                 # Report LSET as the denied command. It stands for all replayed commands.
                 error = Rejected(reply, user=reply.user, command="LSET")
                 raise NodeFailed(permission_problem(self._target.owners[slot], [error]))
-            # Copy the keys of a rejected replay again. Do the same for every replay with two keys, which is a
-            # move such as LMOVE: after a rejection, a move may have put a wrong element in its second list.
+            # Copy the keys again if a replay was rejected, or if its reply was lost. Do the same for every
+            # replay with two keys, which is a move such as LMOVE: after a command that did not run, a move
+            # may have put a wrong element in its second list.
             if isinstance(reply, Rejected) or len(keys) > 1:
                 self.backlog.copy_again(keys)
 
@@ -303,8 +308,8 @@ class Follower:
         if not streams or target_lacks_read_counts:
             return
         queries = b"".join(encode_per_key(["XINFO GROUPS"], streams))
+        source = self._reader.connection
         with self._origin.rewording_errors():
-            source = await self._reader.connect()
             replies = await source.ask_nested("XINFO", queries, len(streams), memory_for_replies)
         replays: list[Replay] = []
         for key, groups in zip(streams, replies, strict=True):
@@ -316,7 +321,7 @@ class Follower:
         self, label: str, commands: Sequence[bytes], ignore: str = "^WRONGTYPE"
     ) -> list[RawReply]:
         """Return the source's replies. An error reply raises, unless it matches the pattern `ignore`."""
-        source = await self._reader.connect()
+        source = self._reader.connection
         free_memory = memory_for_replies if label == "EXEC" else None  # only transactions return dumps
         with self._origin.rewording_errors():
             replies = await source.ask(label, b"".join(commands), len(commands), free_memory)
@@ -326,5 +331,4 @@ class Follower:
 
 
 def _replication_offset(info: RawReply) -> int:
-    text = info.decode(errors="replace") if isinstance(info, bytes) else ""
-    return to_int(parse_fields(text).get("master_repl_offset", ""))
+    return to_int(info_fields(info).get("master_repl_offset", ""))

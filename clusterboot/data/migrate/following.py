@@ -21,12 +21,11 @@ from clusterboot.data.counts import with_fresh_info
 from clusterboot.data.migrate.cutover_timing import OVERLOAD_WARNING, CatchUp, slow_round_problem
 from clusterboot.data.migrate.follower import Follower
 from clusterboot.data.migrate.refusals import cross_slot_warnings
-from clusterboot.data.restore.libraries import plan_libraries
+from clusterboot.data.restore.libraries import change_libraries, plan_libraries
 from clusterboot.data.session import Session, run_all, task_group
 from clusterboot.errors import Problem
 from clusterboot.events import FollowProgress, Note
-from clusterboot.wire.ask import ask_or_raise, now
-from clusterboot.wire.replies import raise_errors
+from clusterboot.wire.ask import now
 
 # Wait this long between two rounds. A key that is written several times during the wait is copied only once.
 _SECONDS_BETWEEN_ROUNDS = 0.02
@@ -154,6 +153,10 @@ class Following:
             for backlog in backlogs:
                 backlog.functions_changed = False
             await self._copy_functions()
+
+    async def check_connections(self) -> None:
+        """Return once the connections to the target work. No round may be running."""
+        await run_all(follower.check_connections() for follower in self.followers)
 
     async def _sync(self) -> None:
         start = now()
@@ -298,13 +301,14 @@ class Following:
                     libraries |= await read_libraries(source.session.fleet, view)
         if libraries == self._libraries:
             return
-        for view in self._target.views.primaries:
-            for deleted_library in self._libraries.keys() - libraries.keys():
-                replies = await session.fleet.ask(view.name, ("FUNCTION", "DELETE", deleted_library))
-                raise_errors(view.name, *replies, ignore="not found")
-        loads_by_node = await plan_libraries(session, self._target.views, libraries, policy="replace")
+        views = self._target.views
+        if deleted := self._libraries.keys() - libraries.keys():
+            deletions = [("FUNCTION", "DELETE", name) for name in deleted]
+            for view in views.primaries:
+                await change_libraries(session.fleet, view, deletions, ignore="not found")
+        loads_by_node = await plan_libraries(session, views, libraries, policy="replace")
         for node, loads in loads_by_node.items():
-            await ask_or_raise(session.fleet, node, *loads)
+            await change_libraries(session.fleet, views[node], loads)
         self._libraries = libraries
 
 

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
+from contextlib import AsyncExitStack
 from dataclasses import replace
+from functools import partial
 from typing import Any, TypeVar
 
 from clusterboot.base.causes import Cause
@@ -15,11 +17,12 @@ from clusterboot.core.nodes.views import View, Views
 from clusterboot.core.observe.setups import ACL_LIST, config_queries, rejection_notes
 from clusterboot.core.observe.survey import with_peers
 from clusterboot.core.safety.fence import FENCE_SETTING
+from clusterboot.data.lasting_connection import LastingConnection
 from clusterboot.data.migrate.refusals import ASKER_NAME, MAX_LAG_SETTING, SourceNode, needs_restore
 from clusterboot.data.migrate.successor import successor_problems
-from clusterboot.data.migrate.workload import Statistics, write_rate
+from clusterboot.data.migrate.workload import Statistics, backlog_cover, write_rate
 from clusterboot.data.migrate.writes import CommandTable, command_table
-from clusterboot.data.results import WriteRate
+from clusterboot.data.results import BacklogCover, WriteRate
 from clusterboot.data.sources.live_session import LiveSession
 from clusterboot.data.standalone import as_cluster_node
 from clusterboot.errors import Exit, NodeFailed, Problem, odd_reply_error, raise_problems
@@ -32,6 +35,7 @@ from clusterboot.wire.ask import (
     ask_all,
     ask_or_raise,
     now,
+    round_trip_seconds,
 )
 from clusterboot.wire.permissions import missing_permissions
 from clusterboot.wire.raw import encode_command
@@ -122,15 +126,28 @@ async def read_statistics(session: LiveSession, owners: Sequence[View]) -> list[
     return await _read_all(session, [view.name for view in owners], read)
 
 
-async def measure_writes(session: LiveSession, owners: Sequence[View], table: CommandTable) -> WriteRate:
-    """Watch the source's primaries for a moment, and return their total write rate. Raises NodeFailed."""
+async def measure_writes(
+    session: LiveSession, owners: Sequence[View], table: CommandTable
+) -> tuple[WriteRate, BacklogCover | None]:
+    """Watch the source's primaries for a moment. Raises NodeFailed.
+
+    Returns their total write rate, and how long their replication backlogs last at that rate.
+    """
     before = await read_statistics(session, owners)
     start = now()
     await asyncio.sleep(_RATE_SECONDS)
     after = await read_statistics(session, owners)
     seconds = now() - start
     rates = [write_rate(first, second, seconds, table) for first, second in zip(before, after, strict=True)]
-    return WriteRate(writes=sum(rate.writes for rate in rates), size=sum(rate.size for rate in rates))
+    total = WriteRate(writes=sum(rate.writes for rate in rates), size=sum(rate.size for rate in rates))
+    return total, backlog_cover(after, rates)
+
+
+async def round_trips(session: LiveSession, owners: Sequence[View]) -> list[float]:
+    """Return the seconds that a round trip to each of a side's primaries takes. Raises NodeFailed."""
+    return await _read_all(
+        session, [view.name for view in owners], partial(round_trip_seconds, session.fleet)
+    )
 
 
 async def read_command_table(session: LiveSession, views: Views) -> CommandTable:
@@ -142,7 +159,8 @@ async def read_command_table(session: LiveSession, views: Views) -> CommandTable
     one_per_version = {(view.kind, view.version): view for view in views.primaries}
     for view in one_per_version.values():
         with session.rewording_errors():
-            async with session.fleet.raw(view.name) as connection:
+            async with AsyncExitStack() as stack:
+                connection = LastingConnection(session.fleet, view, stack)
                 [reply] = await connection.ask_nested("COMMAND", encode_command(b"COMMAND"), count=1)
             raise_errors(view.name, reply)
             if not isinstance(reply, list):

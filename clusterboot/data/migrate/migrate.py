@@ -12,6 +12,9 @@
     save     all nodes of the target, because users delete the source afterward. Clients can write to the
              target during this save
 
+Until the pause, a primary that is silent, busy or disconnected only delays the run (see `wire/outages` and
+`data/lasting_connection`).
+
 A run stores no state. Until the fence, the source is only read. After the cutover, only `undo` lifts the
 fence.
 """
@@ -38,7 +41,7 @@ from clusterboot.data.compare.sides import Side, look_at_side
 from clusterboot.data.migrate import members, refusals, workload
 from clusterboot.data.migrate.backlog import Backlog
 from clusterboot.data.migrate.cutover import Cutover
-from clusterboot.data.migrate.cutover_timing import distance_refusal
+from clusterboot.data.migrate.cutover_timing import distance_refusal, distance_warnings
 from clusterboot.data.migrate.discard import Discard
 from clusterboot.data.migrate.feed import open_feed
 from clusterboot.data.migrate.fence import Fence
@@ -59,7 +62,8 @@ from clusterboot.data.sources.live_session import LiveSession
 from clusterboot.data.sources.live_source import live_source
 from clusterboot.errors import ClusterbootError, NodeFailed, Problem, error_from, raise_problems
 from clusterboot.events import FollowProgress
-from clusterboot.wire.ask import COMMAND_STATS, as_text, ask_each, now, round_trip_seconds
+from clusterboot.wire.ask import COMMAND_STATS, as_text, ask_each, now
+from clusterboot.wire.outages import NO_TROUBLE, STALLS_AND_RESETS
 
 # The commands that delete keys on the target, and that give replayed keys their TTLs.
 _KEY_WRITES = ("UNLINK", "PEXPIRE", "PEXPIREAT")
@@ -72,8 +76,8 @@ class MigrateRequest(NamedTuple):
     """What to migrate. With `discard`, the target may have keys. `max_pause` is in seconds.
 
     `before_write` is called before the first write. `confirm` returns once the cutover may begin. It is
-    passed a function that returns the current lag, and the problems that have prevented the last attempt.
-    `switch` points the clients at the target.
+    passed a function that returns the current lag, the problems that have prevented the last attempt, and
+    `MigrateResult.no_way_back`. `switch` points the clients at the target.
 
     In an `attended` run, `confirm_discard` returns once the target's keys may be deleted, and the user
     decides when to give up.
@@ -87,7 +91,7 @@ class MigrateRequest(NamedTuple):
     before_write: Callable[[], None]
     attended: bool
     confirm_discard: Callable[[Discarded], Awaitable[None]]
-    confirm: Callable[[Callable[[], FollowProgress], Sequence[Problem]], Awaitable[None]]
+    confirm: Callable[[Callable[[], FollowProgress], Sequence[Problem], str], Awaitable[None]]
     switch: Callable[[], Awaitable[None]]
 
 
@@ -140,7 +144,11 @@ class _Migration:
     async def run(self) -> None:
         session = self._session
         request = self._request
-        async with session.running(request.source), AsyncExitStack() as stack:
+        async with (
+            session.running(request.source),
+            session.waiting_out(STALLS_AND_RESETS),
+            AsyncExitStack() as stack,
+        ):
             source, target = await self._look()
             # Read these before the probes below add to them.
             statistics = await members.read_statistics(request.source, source.owners)
@@ -155,14 +163,17 @@ class _Migration:
                 node = source.owners[0].name
                 calls = statistics[0].calls
                 session.warn(workload.multi_key_warnings(node, calls, commands, has_feed=not request.dry_run))
+            self._result = self._result._replace(
+                no_way_back=refusals.no_way_back(source.views, target.owners)
+            )
             if request.dry_run:
                 await self._preview(source, commands)
                 return
             if self._discard and request.attended:
                 await self._discard.ask(request.confirm_discard)
-            following = await self._attach(source, target, commands, checked, stack)
+            following = await self._attach(source, target, commands, checked, cutover.feed_name, stack)
             self._following = following
-            await cutover.check_source(attached=True)  # another run may have attached at the same time
+            await cutover.check_source_primaries()  # another run may have attached at the same time
             if self._discard:
                 await self._discard.refuse_used_target()
             await cutover.begin()
@@ -175,7 +186,8 @@ class _Migration:
             except NodeFailed as failed:
                 # If a primary has changed, report that instead. A lost connection or a redirection is often
                 # only the symptom of a failover.
-                changes = await cutover.primary_changes()
+                async with session.waiting_out(NO_TROUBLE):
+                    changes = await cutover.primary_changes()
                 raise error_from(changes or failed.problems) from None
         # The feeds are closed by now, so nothing can overwrite what the clients write to the target.
         try:
@@ -221,7 +233,7 @@ class _Migration:
         """
         session = self._session
         request = self._request
-        nodes = await cutover.check_source(attached=False)
+        nodes = await cutover.check_source()
         if not target.is_cluster:
             raise_problems(map(refusals.shared_target_refusal, target.owners))
         raise_problems([refusals.target_keys_refusal(source.owners, target.owners, discard=request.discard)])
@@ -232,9 +244,7 @@ class _Migration:
         await source.refuse_unreadable()
         write_commands = [(name,) for name in _KEY_WRITES + _REPLAYED_WRITES]
         await target.refuse_unreadable(*write_commands)  # the target must allow these too
-        source_seconds = await round_trip_seconds(request.source.fleet, source.owners[0].name)
-        target_seconds = await round_trip_seconds(request.target.fleet, target.owners[0].name)
-        raise_problems([distance_refusal(source_seconds, target_seconds, request.max_pause)])
+        await self._check_distance(source, target)
         for view in source.owners:
             # This is about the server's own replication backlog, which PSYNC creates, not about `Backlog`.
             check_backlog(session, view, "a migration")
@@ -248,6 +258,14 @@ class _Migration:
             used=users,
         )
         session.warn(warnings)
+
+    async def _check_distance(self, source: Side, target: Side) -> None:
+        max_pause = self._request.max_pause
+        source_seconds = await members.round_trips(source.session, source.owners)
+        target_seconds = await members.round_trips(target.session, target.owners)
+        # A round that changes no key on the farthest primary does not wait for it, so that is only a warning.
+        raise_problems([distance_refusal(min(source_seconds), min(target_seconds), max_pause)])
+        self._session.warn(distance_warnings(max(source_seconds), max(target_seconds), max_pause))
 
     async def _check_copy(self, target: Side, stack: AsyncExitStack) -> Checked:
         """Run the checks of a restore, which count the memory of discarded keys as free."""
@@ -264,14 +282,20 @@ class _Migration:
     async def _preview(self, source: Side, commands: CommandTable) -> None:
         """Find out what a dry run reports beyond its checks."""
         self._session.begin_phase("check", "the source's write rate", "measuring the source's writes")
-        rate = await members.measure_writes(source.session, source.owners, commands)
+        rate, backlog = await members.measure_writes(source.session, source.owners, commands)
         self._session.warn(workload.rate_warnings(rate))
-        self._result = self._result._replace(write_rate=rate)
+        self._result = self._result._replace(write_rate=rate, backlog=backlog)
         if self._discard:
             await self._discard.refuse_used_target()
 
     async def _attach(
-        self, source: Side, target: Side, commands: CommandTable, checked: Checked, stack: AsyncExitStack
+        self,
+        source: Side,
+        target: Side,
+        commands: CommandTable,
+        checked: Checked,
+        feed_name: str,
+        stack: AsyncExitStack,
     ) -> Following:
         session = self._session
         source_session = self._request.source
@@ -287,7 +311,9 @@ class _Migration:
 
         async def attach(origin: Origin) -> None:
             try:
-                feed = await stack.enter_async_context(open_feed(source_session.fleet, origin.view))
+                feed = await stack.enter_async_context(
+                    open_feed(source_session.fleet, origin.view, feed_name)
+                )
             except NodeFailed as failed:
                 if failed.problems[0].cause in Cause.FORBIDDEN:
                     raise error_from(members.as_refusals("cannot-follow", failed.problems)) from None
@@ -374,7 +400,7 @@ class _Migration:
         following.warn_of_cross_slot_commands()  # the result is ignored, because the user is asked anyway
         while True:  # if a new warning appears after the user has answered, ask again
             async with following.in_background():
-                await self._request.confirm(following.progress, obstacles)
+                await self._request.confirm(following.progress, obstacles, self._result.no_way_back)
             await following.collect()
             has_new_warning = following.warn_of_cross_slot_commands()
             if not has_new_warning:

@@ -11,13 +11,14 @@ from typing import NamedTuple
 from clusterboot.base.wording import count_of, join_few, with_verb
 from clusterboot.core.goal.standalone import HASH_TAG_HINT
 from clusterboot.core.nodes.replication_history import was_demoted
+from clusterboot.core.nodes.versions import rdb_format_of, rdb_readable, server_title
 from clusterboot.core.nodes.views import Version, View, Views, to_int
 from clusterboot.core.safety.fence import FENCE_SETTING
 from clusterboot.core.safety.preflight import describe_databases
 from clusterboot.data.migrate.writes import SWEEPING
 from clusterboot.errors import Kind, Problem, node_problem, refusal, warning
 
-# The name of the connection that reads a source's writes.
+# The name of a connection that reads a source's writes starts with this. The rest identifies the run.
 FEED_NAME = "clusterboot-migrate"
 # The name of the connection that lists a source's clients.
 ASKER_NAME = "clusterboot-check"
@@ -50,21 +51,20 @@ class SourceNode(NamedTuple):
     module_writes: Sequence[str] = ()
 
 
-def source_refusals(nodes: Sequence[SourceNode], *, attached: bool) -> Iterator[Problem]:
+def source_refusals(nodes: Sequence[SourceNode], own_feed_name: str) -> Iterator[Problem]:
     """Yield what makes the source unsafe to follow or to fence.
 
-    `attached` means that this run has opened its feeds, so one feed per node is expected.
+    A node may list several feeds of this run, because it can take a minute to notice a broken connection.
     """
     for rule in (_too_old, _fence_disabled, _module_writes, _other_databases):
         for node in nodes:
             if problem := rule(node):
                 yield problem
                 break  # report each rule for only one node
-    own_feeds = 1 if attached else 0
     for node in nodes:
         view = node.view
-        feeds = [client for client in node.clients if client.get("name") == FEED_NAME]
-        if len(feeds) > own_feeds:
+        other_names = {client.get("name", "") for client in node.clients} - {own_feed_name}
+        if any(name.startswith(FEED_NAME) for name in other_names):
             message = f"another 'migrate' is following {view.name}."
             yield refusal("cannot-follow", message, view.name, hint="wait for that run, or stop it")
             return
@@ -356,6 +356,16 @@ def quorum_warnings(views: Iterable[View]) -> Iterator[Problem]:
         message = f"{with_verb(names, 'counts')} clusterboot as a replica, which weakens {FENCE_SETTING}."
         hint = "do not stop a replica of the source during the migration"
         yield warning("counts-as-replica", message, names[0], hint=hint)
+
+
+def no_way_back(source: Views, target_owners: Iterable[View]) -> str:
+    """Return a sentence that says why the source could not take the target's keys back, or "" if it could."""
+    for owner in target_owners:
+        for view in source.values():
+            if not rdb_readable(rdb_format_of(owner), rdb_format_of(view)):
+                old, new = server_title(view), server_title(owner)
+                return f"there is no way back: {old} cannot read what {new} writes"
+    return ""
 
 
 def cross_slot_warnings(counts: Mapping[str, int]) -> Iterator[Problem]:

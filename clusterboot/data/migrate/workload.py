@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from clusterboot.base.wording import join_words, megabytes
 from clusterboot.core.goal.standalone import HASH_TAG_HINT, SAME_SLOT_LIMIT, with_call_count
 from clusterboot.core.nodes.views import to_int
 from clusterboot.data.migrate.writes import CommandTable
-from clusterboot.data.results import WriteRate
+from clusterboot.data.results import BacklogCover, WriteRate
 from clusterboot.errors import Problem, warning
 
 # Above these rates, a migration on two cores has little time left to copy and compare.
@@ -60,6 +60,18 @@ def write_rate(before: Statistics, after: Statistics, seconds: float, table: Com
     else:  # the offset stands still, so count all commands. Those that read are short
         size = growth("total_net_input_bytes")
     return WriteRate(writes=round(writes / seconds), size=round(size / seconds))
+
+
+def backlog_cover(primaries: Sequence[Statistics], rates: Sequence[WriteRate]) -> BacklogCover | None:
+    """Return how long the primaries' replication backlogs last at these rates, or None without writes."""
+    seconds = [
+        to_int(primary.fields.get("repl_backlog_size", "")) / rate.size
+        for primary, rate in zip(primaries, rates, strict=True)
+        if rate.size
+    ]
+    if not seconds:
+        return None
+    return BacklogCover(seconds=min(seconds), size_for_a_minute=60 * max(rate.size for rate in rates))
 
 
 def rate_warnings(rate: WriteRate) -> Iterator[Problem]:

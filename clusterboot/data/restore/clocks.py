@@ -56,6 +56,12 @@ async def compare_clocks(fleet: Asker, views: Views, origin: Origin) -> Clocks:
 
 
 async def _read_clock(fleet: Asker, name: str) -> Clock:
+    """Read a server's clock, and do so again if the reply came too late to be of use."""
+    clock = await _read_clock_once(fleet, name)
+    return await _read_clock_once(fleet, name) if _TOLERANCE_MS < clock.error < inf else clock
+
+
+async def _read_clock_once(fleet: Asker, name: str) -> Clock:
     start_ms = 1000 * time.time()
     [reply] = await fleet.ask(name, ("INFO", "server"))
     fields = parse_fields(reply)

@@ -1,17 +1,23 @@
-"""Plans how a source's function libraries are loaded on all of the target's primaries."""
+"""Loads a source's function libraries on all of the target's primaries."""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from contextlib import AsyncExitStack
 from shlex import quote
 
 from clusterboot.base.command_lines import call_line
 from clusterboot.core.keys.functions import Libraries, Library, read_libraries, taken_functions
 from clusterboot.core.nodes.views import View, Views
+from clusterboot.data.lasting_connection import LastingConnection
 from clusterboot.data.results import OnExisting
 from clusterboot.data.session import Session
 from clusterboot.errors import Problem, Refused, raise_problems, refusal, warning
+from clusterboot.wire.ask import Asker
+from clusterboot.wire.node_commands import command_name
 from clusterboot.wire.permissions import missing_permissions
 from clusterboot.wire.replies import MAX_SHOWN_LENGTH, Command, Rejected, raise_errors
+from clusterboot.wire.resp import encode
 
 # A trial load ends with a call to this function, which does not exist. If the node's error names this
 # function, the library's own code has run without an error.
@@ -65,6 +71,17 @@ async def plan_libraries(
         hint = "check that its functions work with the restored keys"
         session.warn([warning("functions-differ", message, nodes[0], hint=hint)])
     return commands
+
+
+async def change_libraries(
+    fleet: Asker, primary: View, commands: Sequence[Command], ignore: str = ""
+) -> None:
+    """Send FUNCTION LOAD REPLACE or FUNCTION DELETE. An error raises, unless it matches `ignore`."""
+    async with AsyncExitStack() as stack:
+        connection = LastingConnection(fleet, primary, stack, writes=True)
+        for command in commands:
+            replies = await connection.ask(command_name(command), encode([command]), count=1)
+            raise_errors(primary.name, *replies, ignore=ignore)
 
 
 async def _try_loading(session: Session, view: View, name: str, library: Library) -> None:

@@ -31,7 +31,7 @@ from clusterboot.data.restore.encodings import read_encodings
 from clusterboot.data.restore.inventory import Inventory, Options
 from clusterboot.data.restore.key_checks import KeyChecks
 from clusterboot.data.restore.key_writer import KeyWriter
-from clusterboot.data.restore.libraries import plan_libraries
+from clusterboot.data.restore.libraries import change_libraries, plan_libraries
 from clusterboot.data.restore.losses import confirm_keys, with_evictions
 from clusterboot.data.restore.target import look_at_target
 from clusterboot.data.results import OnExisting, RestoreResult
@@ -46,7 +46,7 @@ from clusterboot.data.sources.rdb_server import rdb_servers
 from clusterboot.data.sources.source import FileSource, Source, empty_slot_warnings
 from clusterboot.errors import ClusterbootError, Problem, Refused, raise_problems
 from clusterboot.local.binary import Binary
-from clusterboot.wire.ask import ask_or_raise
+from clusterboot.wire.outages import STALLS
 from clusterboot.wire.permissions import missing_permissions
 from clusterboot.wire.replies import Command
 from clusterboot.wire.traffic import OnExchange
@@ -153,7 +153,8 @@ class Restore:
     async def run(self) -> None:
         """Restore all sources."""
         session = self._session
-        async with session.running(*self._request.live_sources):
+        # A broken connection ends the run, because a second RESTORE would mistake its keys for existing ones.
+        async with session.running(*self._request.live_sources), session.waiting_out(STALLS):
             async with AsyncExitStack() as stack:  # stops the local servers as soon as the copy is done
                 checked = await self.check(stack)
                 if self._request.dry_run:
@@ -175,6 +176,7 @@ class Restore:
         session = self._session
         session.begin_phase("look", count_of(len(session.topology.nodes), "node"), "checking the nodes")
         views = await look_at_target(session)
+        session.fleet.outages.depend_on(view.name for view in slot_owners(views))
         # Check the live sources before the target. If the arguments are wrong, the user should learn that,
         # instead of getting a hint to add --existing.
         sources, origins = await self._live_sources(views)
@@ -208,7 +210,7 @@ class Restore:
         shards_phrase = count_of(len(slot_owners(checked.views)), "shard")
         session.begin_phase("copy", f"into {shards_phrase}", "loading the functions")
         for name, commands in checked.functions.items():
-            await ask_or_raise(session.fleet, name, *commands)
+            await change_libraries(session.fleet, checked.views[name], commands)
             if commands:  # a primary that gets only functions must also be confirmed and saved
                 writer.receivers.add(name)
         # Go backward, because the file that was checked last is still loaded.
@@ -252,6 +254,7 @@ class Restore:
             source = await live_source(live)
             sources.append(source)
             origins = await source.origins()
+            live.fleet.outages.depend_on(origin.view.name for origin in origins)
             for origin in origins:
                 raise_problems([target_checks.same_server_refusal(origin, servers)])
                 unreadable = await formats.dump_format_refusal(self._session.fleet, origin, views)

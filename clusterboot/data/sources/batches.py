@@ -13,13 +13,13 @@ from typing import NamedTuple, cast
 from clusterboot.base.slots import SLOT_COUNT, Slots, slots_of
 from clusterboot.core.keys.node_keys import batches
 from clusterboot.core.nodes.memory import data_size, free_memory
-from clusterboot.core.nodes.parsing import parse_fields
 from clusterboot.core.nodes.views import View, Views
+from clusterboot.data.lasting_connection import LastingConnection
 from clusterboot.data.session import Session, run_all
 from clusterboot.data.sources.local_memory import big_key_refusal, memory_for_replies
-from clusterboot.errors import NodeFailed, Problem, node_problem, raise_problems
-from clusterboot.wire.ask import Asker
-from clusterboot.wire.raw import RawConnection, RawReply, any_rejected, encode_command, encode_per_key
+from clusterboot.errors import raise_problems
+from clusterboot.wire.ask import Asker, now
+from clusterboot.wire.raw import RawReply, any_rejected, encode_command, encode_per_key
 from clusterboot.wire.replies import Rejected, raise_errors
 
 # Max keys per batch. A large batch does not block a server, because the server reads the commands in pieces
@@ -36,6 +36,9 @@ _BIG_VALUE_BYTES = 16 * 2**20
 # `_LOW_MEMORY_KEYS` keys. The reason is that batches in flight count toward the target's maxmemory.
 _LOW_MEMORY_BYTES = 256 * 2**20
 _LOW_MEMORY_KEYS = 250
+# A remaining TTL is read again if its reply took longer than this, but only this often.
+_FRESH_TTL_SECONDS = 1.0
+_MAX_TTL_REREADS = 3
 
 
 class Values(NamedTuple):
@@ -105,35 +108,11 @@ class Origin(NamedTuple):
 class KeyReader:
     """Reads given keys from one database of a server. Its connection closes with `stack`."""
 
-    connection: RawConnection  # set by `connect`
-
     def __init__(self, origin: Origin, database: int, stack: AsyncExitStack) -> None:
         self.origin = origin
         self.database = database
         self.stack = stack
-        self._has_connected = False
-
-    async def connect(self) -> RawConnection:
-        """Return the connection, and open it first if necessary.
-
-        It may have to be reopened, because a server closes connections that are idle for its `timeout`.
-        """
-        if self._has_connected and not self.connection.closed:
-            return self.connection
-        view = self.origin.view
-        with self.origin.rewording_errors():
-            source = await self.stack.enter_async_context(self.origin.fleet.raw(view.name))
-            # Check that this is still the same server process. A SCAN cursor or a replication offset is not
-            # valid in any other process.
-            replies = await source.ask("INFO", encode_command(b"INFO", b"server"), count=1)
-            [info] = expect_strings(source, "INFO", replies)
-            fields = parse_fields(info.decode(errors="replace"))
-            if fields.get("run_id", "") != view.run_id:
-                raise NodeFailed(restart_problem(view.name))
-            await source.select(self.database)
-        self.connection = source
-        self._has_connected = True
-        return source
+        self.connection = LastingConnection(origin.fleet, origin.view, stack, database)
 
     async def ask(
         self,
@@ -162,15 +141,29 @@ class KeyReader:
         count = len(names) * len(keys)
         if "DUMP" not in names:
             return await self.connection.ask(names[0], commands, count)
-        return await self.connection.ask(names[0], commands, count, memory_for_replies, on_big_reply)
+        asked_at = now()
+        replies = await self.connection.ask(names[0], commands, count, memory_for_replies, on_big_reply)
+        if "PTTL" in names:
+            replies[1::2] = await self._fresh_ttls(keys, replies[1::2], asked_at)
+        return replies
+
+    async def _fresh_ttls(
+        self, keys: Sequence[bytes], ttls: list[RawReply], asked_at: float
+    ) -> list[RawReply]:
+        """Return replies to PTTL, read again if they were late. The delay would extend the keys' lives."""
+        for _ in range(_MAX_TTL_REREADS):
+            if now() - asked_at < _FRESH_TTL_SECONDS or not any(type(ttl) is int and ttl > 0 for ttl in ttls):
+                break
+            asked_at = now()
+            ttls = await self.connection.ask("PTTL", b"".join(encode_per_key(["PTTL"], keys)), len(keys))
+        return ttls
 
     async def values(self, keys: list[bytes], slots: list[int]) -> Values:
         """Return the values of the keys that still exist. Raises NodeFailed if a command is rejected."""
-        source = await self.connect()
         with self.origin.rewording_errors():
             replies = await self.ask(keys, ("DUMP", self.origin.expiry_command))
             if any_rejected(replies):
-                raise_errors(source.node, *replies)
+                raise_errors(self.connection.node, *replies)
         return _parse_values(self.origin, keys, slots, replies)
 
 
@@ -321,22 +314,19 @@ class Scan:
         async def worker(database: int, batch_size: BatchSize) -> None:
             async with AsyncExitStack() as stack:
                 reader = KeyReader(self.origin, database, stack)
-                await reader.connect()
                 while True:
                     async with self._turn:
                         # Cursor 0 also starts a scan, but it is stored only when SCAN returns it at the end.
                         is_finished = cursor_by_database.get(database) == b"0"
                         if is_finished or not self.slots:  # a subclass drops the slots that move away
                             return
-                        source = await reader.connect()  # an idle connection may have been closed
                         cursor = cursor_by_database.get(database) or b"0"
                         command = encode_command(b"SCAN", cursor, b"COUNT", b"%d" % batch_size.keys, *match)
                         with self.origin.rewording_errors():
-                            next_cursor, *keys = await self._list_keys(source, command)
+                            next_cursor, *keys = await self._list_keys(reader.connection, command)
                         cursor_by_database[database] = next_cursor
                     batch = Batch(scan=self, reader=reader, keys=keys, slots=slots_of(keys))
                     async with session.scan_gate.batch():
-                        await reader.connect()  # it may have been idle at the gate
                         await self._handle_batch(batch, handle)
                     # If the batch had a big value, `_wait_for_turn` has taken the lock again. After an error,
                     # the lock need not be released, because `run_all` cancels the other workers.
@@ -351,7 +341,7 @@ class Scan:
             self.batch_sizes[database] = batch_size
             await run_all(worker(database, batch_size) for _ in range(batch_size.in_flight))
 
-    async def _list_keys(self, source: RawConnection, command: bytes) -> list[bytes]:
+    async def _list_keys(self, source: LastingConnection, command: bytes) -> list[bytes]:
         """Send SCAN, and return one flat list: the next cursor, followed by the keys."""
         replies = await source.ask("SCAN", command, count=1, free_memory=memory_for_replies)
         return expect_strings(source, "SCAN", replies)
@@ -403,14 +393,7 @@ class Scan:
         raise_errors(batch.origin.view.name, *replies)
 
 
-def restart_problem(name: str) -> Problem:
-    """Return the problem for a source server whose run_id has changed."""
-    message = f"{name} restarted while it was being read, or its address points to more than one server."
-    hint = "check that it still has its keys, and that the address is not a load balancer"
-    return node_problem("primary-changed", message, name, hint=hint)
-
-
-def expect_strings(source: RawConnection, command: str, replies: list[RawReply]) -> list[bytes]:
+def expect_strings(source: LastingConnection, command: str, replies: list[RawReply]) -> list[bytes]:
     """Return the replies to `command` as strings. Raises NodeFailed if any has another type."""
     if set(map(type, replies)) != {bytes}:
         node = source.node

@@ -24,8 +24,9 @@ from clusterboot.data.counts import (
     increase,
     is_wide_gap,
 )
+from clusterboot.data.lasting_connection import restart_problem
 from clusterboot.data.session import Session
-from clusterboot.data.sources.batches import BatchHandler, Origin, Scan, restart_problem
+from clusterboot.data.sources.batches import BatchHandler, Origin, Scan
 from clusterboot.errors import (
     ClusterbootError,
     Kind,
@@ -74,6 +75,7 @@ class LiveSession(Session):
         self._first_view_by_name: dict[str, View] = {}
         self._flush_count_by_name: dict[str, int] = {}
         self._match_count_by_name: dict[str, int] = {}
+        self._clock_offset_by_name: dict[str, float] = {}  # for `Origin.clock_offset`
 
     def reword(self, problem: Problem) -> Problem:
         """Return the problem, reworded to name the source and with advice that applies to it."""
@@ -155,6 +157,7 @@ class LiveSession(Session):
         raise_problems([sentinel_problem(view.name, reply)])
         info, databases = parse_info(reply)
         view = replace(view, info=info, databases=databases)
+        self._note_clock(view)
         if info.get("loading") == "1":
             raise_problems([loading_problem(view.name)])
         first = self._first_view_by_name.setdefault(view.name, view)
@@ -166,19 +169,23 @@ class LiveSession(Session):
             self._flush_count_by_name |= await count_flushes(self.fleet, [view])
         return view
 
+    def _note_clock(self, view: View) -> None:
+        """Record how far a server's clock is ahead, from INFO that has just arrived."""
+        if microseconds := to_int(view.info.get("server_time_usec", "")):
+            offset = microseconds / 1e6 - time.time()
+            # A reply that was delayed makes the clock seem behind, so the highest reading is the best.
+            highest = self._clock_offset_by_name.get(view.name, offset)
+            self._clock_offset_by_name[view.name] = max(highest, offset)
+
     def origin(self, view: View, slots: Slots) -> Origin:
-        """Return the Origin for the source server that holds these slots. The view's INFO must be fresh."""
-        microseconds = to_int(view.info.get("server_time_usec", ""))
-        clock_offset = 0.0  # if the server does not report its time
-        if microseconds:
-            clock_offset = microseconds / 1e6 - time.time()
+        """Return the Origin for the source server that holds these slots. `view` is from `with_info`."""
         return Origin(
             source=self.name,
             fleet=self.fleet,
             view=view,
             slots=slots,
             rewording_errors=self.rewording_errors,
-            clock_offset=clock_offset,
+            clock_offset=self._clock_offset_by_name.get(view.name, 0.0),
             live=True,
         )
 

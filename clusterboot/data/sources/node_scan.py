@@ -14,10 +14,11 @@ from typing import NamedTuple
 from clusterboot.base.slots import Slots
 from clusterboot.core.nodes.views import View
 from clusterboot.core.observe.survey import with_peers
+from clusterboot.data.lasting_connection import LastingConnection
 from clusterboot.data.session import Session
 from clusterboot.data.sources.batches import Batch, BatchHandler, Origin, Scan, expect_strings
 from clusterboot.data.sources.local_memory import memory_for_replies
-from clusterboot.wire.raw import RawConnection, RawReply, encode_command, encode_per_key
+from clusterboot.wire.raw import RawReply, encode_command, encode_per_key
 from clusterboot.wire.replies import Rejected, raise_errors
 
 # A batch with hash tags is split by key size. If the user may not run MEMORY USAGE, the sizes are unknown,
@@ -78,7 +79,7 @@ class NodeScan(Scan):
         self._redirected: set[tuple[int, int]] = set()  # (database, hash) of each redirected key
         self._done_by_database: dict[int, _DoneKeys] = {}
 
-    async def _list_keys(self, source: RawConnection, command: bytes) -> list[bytes]:
+    async def _list_keys(self, source: LastingConnection, command: bytes) -> list[bytes]:
         """Return the next cursor followed by the keys, and drop the slots that are moving or have moved."""
         # Send SCAN and CLUSTER NODES in one packet, so that a slot cannot leave and come back between them.
         replies = await source.ask("SCAN", command + _CLUSTER_NODES, count=2, free_memory=memory_for_replies)

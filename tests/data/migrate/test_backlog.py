@@ -6,7 +6,12 @@ import pytest
 
 from clusterboot.data.migrate import replay_budget
 from clusterboot.data.migrate.backlog import Backlog, Obstacle
-from clusterboot.data.migrate.cutover_timing import CatchUp, distance_refusal, slow_round_problem
+from clusterboot.data.migrate.cutover_timing import (
+    CatchUp,
+    distance_refusal,
+    distance_warnings,
+    slow_round_problem,
+)
 from clusterboot.data.migrate.writes import command_table
 
 _ONE_KEY = "SET RPUSH LPOP HSET HSETEX HPEXPIREAT PEXPIREAT SPUBLISH XADD XTRIM"
@@ -238,6 +243,18 @@ def test_the_reason_for_giving_up_names_the_slowest_key_or_the_lag():
     assert distance_refusal(0.005, 0.005, 0.5) is None
     assert distance_refusal(0.08, 0.001, 0.5).hint.endswith("--max-pause 2")
     assert slow_round_problem(0.01, {b"a": 9}, 0.5).hint == "stop its writer"
+
+
+def test_a_target_from_30_ms_away_gets_a_warning_that_its_hint_ends():
+    assert list(distance_warnings(0.0002, 0.025, 0.5)) == []
+    assert distance_refusal(0.0002, 0.03, 0.5) is None
+    [problem] = distance_warnings(0.0002, 0.03, 0.5)
+    assert problem.message == (
+        "a round trip takes 0.2 ms to the source and 30 ms to the target, so the cutover may never fit in a "
+        "pause of 0.5 s."
+    )
+    assert problem.hint == "run clusterboot closer to the target, or add --max-pause 2"
+    assert list(distance_warnings(0.0002, 0.03, 2)) == []
 
 
 def test_a_write_that_names_no_keys_stops_the_migration_even_as_a_subcommand():

@@ -16,6 +16,7 @@ from clusterboot.data.migrate.successor import successor_problems
 from clusterboot.data.restore.standalone_advice import unsuitable_server_refusal
 from clusterboot.data.standalone import as_cluster_node
 
+OWN_FEED = f"{migration.FEED_NAME}-own"
 CONFIG = {"min-replicas-to-write": "0", "min-replicas-max-lag": "10"}
 
 
@@ -25,22 +26,23 @@ def node(databases=None, config=CONFIG, **info):
 
 
 @pytest.mark.parametrize(
-    ("view", "client", "attached", "code"),
+    ("view", "client", "code"),
     [
-        (node({0: 5}), {"db": "0"}, False, None),
-        (node(redis_version="6.2.6"), {}, False, "cannot-fence"),
-        (node(config={}), {}, False, "cannot-fence"),
-        (node(config=CONFIG | {"min-replicas-max-lag": "0"}), {}, False, "cannot-fence"),
-        (node({3: 1}), {}, False, "other-databases"),
-        (node(), {"db": "3", "flags": "b"}, False, "other-databases"),
-        (node(), {"db": "3", "flags": "P"}, False, None),
-        (node(), {"db": "3", "flags": "M"}, False, None),
-        (node(), {"name": migration.FEED_NAME}, False, "cannot-follow"),
-        (node(), {"name": migration.FEED_NAME}, True, None),
+        (node({0: 5}), {"db": "0"}, None),
+        (node(redis_version="6.2.6"), {}, "cannot-fence"),
+        (node(config={}), {}, "cannot-fence"),
+        (node(config=CONFIG | {"min-replicas-max-lag": "0"}), {}, "cannot-fence"),
+        (node({3: 1}), {}, "other-databases"),
+        (node(), {"db": "3", "flags": "b"}, "other-databases"),
+        (node(), {"db": "3", "flags": "P"}, None),
+        (node(), {"db": "3", "flags": "M"}, None),
+        (node(), {"name": migration.FEED_NAME}, "cannot-follow"),
+        (node(), {"name": f"{migration.FEED_NAME}-other"}, "cannot-follow"),
+        (node(), {"name": OWN_FEED}, None),
     ],
 )
-def test_a_source_that_cannot_be_followed_or_fenced_is_refused(view, client, attached, code):
-    refusals = migration.source_refusals([migration.SourceNode(view, [client])], attached=attached)
+def test_a_source_that_cannot_be_followed_or_fenced_is_refused(view, client, code):
+    refusals = migration.source_refusals([migration.SourceNode(view, [client, client])], OWN_FEED)
     assert [problem.code for problem in refusals] == [code] * bool(code)
 
 

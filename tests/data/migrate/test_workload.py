@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from clusterboot.data.migrate.workload import Statistics, rate_warnings, write_rate
+from clusterboot.data.migrate.workload import Statistics, backlog_cover, rate_warnings, write_rate
 from clusterboot.data.migrate.writes import command_table
 from clusterboot.data.results import WriteRate
 
@@ -40,3 +40,10 @@ def test_too_many_writes_or_bytes_get_a_warning():
         "the source gets 90,000 writes a second, and clusterboot may not keep up.",
         "the source gets 100 MB of writes a second, and clusterboot may not keep up.",
     ]
+
+
+def test_the_backlog_of_the_busiest_primary_decides():
+    primaries = [Statistics({"repl_backlog_size": str(size)}, {}) for size in (1000, 8000, 10)]
+    rates = [WriteRate(1, 100), WriteRate(1, 400), WriteRate(0, 0)]
+    assert backlog_cover(primaries, rates) == (10, 24_000)
+    assert backlog_cover(primaries[2:], rates[2:]) is None

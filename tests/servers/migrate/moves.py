@@ -12,6 +12,7 @@ from tests.clients.modeled import Application
 from tests.harness.cli import launch, run
 from tests.harness.marked import wait_until
 from tests.harness.resp import call
+from tests.servers.acl_users import ACL_PAGE, SECRET
 from tests.servers.backups import STANDALONE
 from tests.servers.pool import finish, read_until
 
@@ -57,6 +58,17 @@ def quorums(nodes):
 def printed(text, start):
     """Return the arguments of the last line in a text that begins with `clusterboot START`."""
     return shlex.split(re.findall(rf"^\s*clusterboot ({start} .*)$", text, re.MULTILINE)[-1], comments=True)
+
+
+def documented_rules(user):
+    [rules] = re.findall(rf"^ACL SETUSER {user} on >PASSWORD -@all (.+)$", ACL_PAGE, re.MULTILINE)
+    return rules.split()
+
+
+def log_in(nodes, rules):
+    for index in range(nodes.count):
+        nodes.ok(index, "ACL", "SETUSER", "ops", "reset", "on", f">{SECRET}", "-@all", *rules)
+    nodes.path = nodes.file(f"ops-{nodes.ports[0]}.yaml", auth={"username": "ops", "password_env": "OPS"})
 
 
 class Move:

@@ -157,7 +157,6 @@ def _evict(move):
 
 
 ACCIDENTS = {
-    "cut feed": (lambda move: move.source.on_primaries("CLIENT", "KILL", "TYPE", "replica"), "feed-lost"),
     "flushed source": (
         lambda move: [move.source.on_primaries("FLUSHALL"), move.source.on_key("b", "SET", "b", 1)],
         "source-changed",

@@ -12,10 +12,20 @@ from tests.harness.marked import wait_until
 from tests.harness.resp import Connection, Error, pairs
 from tests.harness.servers import AOF
 from tests.harness.terminal import answered
-from tests.servers.acl_users import ACL_PAGE, SECRET
+from tests.servers.acl_users import SECRET
 from tests.servers.backups import LIBRARY
 from tests.servers.backups import cluster as cluster
-from tests.servers.migrate.moves import FENCE, Move, answer, confirm, printed, quorums, server
+from tests.servers.migrate.moves import (
+    FENCE,
+    Move,
+    answer,
+    confirm,
+    documented_rules,
+    log_in,
+    printed,
+    quorums,
+    server,
+)
 from tests.servers.pool import finish, read_until
 
 PAIRS = [("redis62", "redis810"), ("redis70", "valkey91"), ("redis810", "redis810"), ("valkey91", "valkey91")]
@@ -246,17 +256,6 @@ def test_nothing_is_written_to_the_target_once_the_clients_switch(cluster):
         )
         move.switched.touch()
         assert finish(process).exit == 0
-
-
-def documented_rules(user):
-    [rules] = re.findall(rf"^ACL SETUSER {user} on >PASSWORD -@all (.+)$", ACL_PAGE, re.MULTILINE)
-    return rules.split()
-
-
-def log_in(nodes, rules):
-    for index in range(nodes.count):
-        nodes.ok(index, "ACL", "SETUSER", "ops", "reset", "on", f">{SECRET}", "-@all", *rules)
-    nodes.path = nodes.file(f"ops-{nodes.ports[0]}.yaml", auth={"username": "ops", "password_env": "OPS"})
 
 
 @pytest.mark.parametrize(("old", "new"), [PAIRS[0], ("valkey80-tls", "valkey80-tls")])

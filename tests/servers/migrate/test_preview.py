@@ -7,6 +7,7 @@ import re
 import pytest
 
 from tests.harness.cli import run
+from tests.harness.distance import Distance
 from tests.harness.marked import wait_until
 from tests.harness.resp import Connection
 from tests.harness.terminal import answered
@@ -15,6 +16,7 @@ from tests.servers.backups import cluster as cluster
 from tests.servers.migrate.moves import (
     Move,
     answer,
+    as_target,
     confirm,
     server,
 )
@@ -94,3 +96,52 @@ def test_keys_that_are_written_while_the_question_waits_are_kept_even_after_a_sa
         outcome = confirm(process)
     assert (outcome.exit, outcome.codes()) == (3, ["target-has-keys"])
     assert move.target.ok(0, "GET", "order") == "new"
+
+
+def test_a_dry_run_says_how_long_the_backlog_lasts_and_changes_no_setting(cluster):
+    move = Move(server(cluster), cluster(1).form())
+    assert move.run("--dry-run").json()["backlog_seconds"] is None
+    before = move.source.settings(0)
+    with repeating(lambda: move.source.ok(0, "SET", "page", "x" * 10_000), lambda: 0.01):
+        outcome = move.run("--dry-run")
+        text = " ".join(run("migrate", move.source.path, move.target.path, "--dry-run").out.split())
+    document = outcome.json()
+    rate = document["write_bytes_per_second"]
+    assert document["backlog_seconds"] == round(int(before["repl-backlog-size"]) / rate, 1)
+    assert (document["backlog_bytes_for_a_minute"], outcome.codes("warnings")) == (60 * rate, [])
+    assert move.source.settings(0) == before
+    move.source.ok(
+        0, "CONFIG", "SET", *re.search(r"a minute needs '(repl-backlog-size) (\w+)'", text).groups()
+    )
+
+
+def test_a_distant_target_gets_a_warning_at_once_with_a_pause_that_works(cluster):
+    move = Move(server(cluster), server(cluster, "--maxmemory", "1gb"), "--to-standalone")
+    with Distance([move.target.address], 0.1) as far:
+        move.target.path = move.target.file("far.yaml", nodes=far.addresses)
+        [warned] = problems(move.run("--dry-run", "--max-pause", "1.5"), "warnings", "pause-too-short")
+        with move.started("--max-pause", "1.5") as process:
+            assert "attach" not in read_until(process, process.stderr, "pause-too-short")
+        application = move.application(big=10_000)
+        with application:
+            outcome = move.run(*warned["hint"].split()[-2:])
+    assert "pause-too-short" not in outcome.codes("warnings")
+    assert application.differences(move.target.address) == []
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "code"),
+    [("redis70", "redis810", "versions-cannot-load"), ("valkey91", "valkey91", "target-not-writable")],
+)
+def test_it_says_beforehand_if_there_is_no_way_back_and_so_does_the_recipe(cluster, old, new, code):
+    move = Move(as_target(server(cluster, kind=old)), cluster(1, kind=new).form())
+    move.source.ok(0, "SET", "order", 1)
+    is_one_way = code == "versions-cannot-load"
+    assert (
+        "no way back" in run("migrate", move.source.path, move.target.path, "--dry-run").out
+    ) == is_one_way
+    words = ("migrate", move.source.path, move.target.path)
+    status, screen = answered(*words, prompt="Cut over now?", text="y\n")
+    assert (status, "no way back" in screen.partition("Cut over now?")[0]) == (0, is_one_way), screen
+    back = (move.target.path, move.source.path, "--existing", "discard", "--to-standalone", "--dry-run")
+    assert run("migrate", *back, "-o", "json", exit=None).codes() == [code]
