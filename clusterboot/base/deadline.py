@@ -19,6 +19,8 @@ if TYPE_CHECKING:
 # `remaining` never returns less than this. The margin lets connection and reply timeouts expire before the
 # deadline does, because their error messages are more helpful.
 _MIN_SECONDS_LEFT = 0.1
+# If more seconds than this pass between two looks, a node has just come back or this machine was paused.
+LONG_PAUSE_SECONDS = 5.0
 _enforced: ContextVar[Deadline | None] = ContextVar("enforced", default=None)
 
 

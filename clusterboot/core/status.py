@@ -9,7 +9,7 @@ from contextlib import suppress
 from functools import partial
 
 from clusterboot.base.causes import Cause
-from clusterboot.base.deadline import Deadline
+from clusterboot.base.deadline import LONG_PAUSE_SECONDS, Deadline
 from clusterboot.base.slots import NO_SLOTS, Slots, union
 from clusterboot.base.wording import count_of
 from clusterboot.core.application.settings import Layout
@@ -36,7 +36,6 @@ from clusterboot.core.observe.look import Look, end_of_waiting, look_at
 from clusterboot.core.observe.members import find_members
 from clusterboot.core.observe.response_times import time_nodes
 from clusterboot.core.observe.setups import setup_warnings
-from clusterboot.core.observe.watch import LONG_PAUSE_SECONDS
 from clusterboot.core.plan.open_slots import confirmed_stale_slots, stale_open_slots
 from clusterboot.core.plan.placement import place_nodes
 from clusterboot.core.plan.steps import AddSlots

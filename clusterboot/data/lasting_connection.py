@@ -28,7 +28,7 @@ from clusterboot.wire.replies import Rejected, acl_remedy, raise_errors
 from clusterboot.wire.reply_limit import FreeMemory
 
 _INFO_SERVER = encode_command(b"INFO", b"server")
-_INFO_REPLICATION = encode_command(b"INFO", b"replication")
+RAW_INFO_REPLICATION = encode_command(b"INFO", b"replication")
 _CLIENT_ID = encode_command(b"CLIENT", b"ID")
 _KILL_RULES = ("+client|id", "+client|kill")
 
@@ -133,7 +133,7 @@ class LastingConnection:
 
     async def _identify(self, new: RawConnection) -> RawReply:
         """Check who answers on a new connection. Return its client ID, if that may be needed."""
-        commands = [_INFO_SERVER, _INFO_REPLICATION]
+        commands = [_INFO_SERVER, RAW_INFO_REPLICATION]
         if self._writes and self._fleet.outages.waits_out(self.node, Cause.HUNG_UP):
             commands.append(_CLIENT_ID)
         replies = await new.ask("INFO", b"".join(commands), len(commands))

@@ -20,6 +20,7 @@ from redis.exceptions import RedisError, ResponseError
 
 from clusterboot.base.addresses import is_ip_address, is_unix_socket
 from clusterboot.base.causes import Cause
+from clusterboot.base.deadline import note_progress
 from clusterboot.base.x509 import Certificate
 from clusterboot.errors import NodeFailed, Problem, UsageError
 from clusterboot.topology import Credential, Node, Tls, Topology
@@ -251,7 +252,12 @@ class Fleet:
             raise_if_not_run(name, replies, BUSY)
             return replies
 
-        return await self.outages.outlast(name, attempt)
+        # The run's limit for the time without progress is as long as this wait, and must not expire first.
+        postponement = asyncio.get_running_loop().call_later(ANSWER_SECONDS, note_progress)
+        try:
+            return await self.outages.outlast(name, attempt)
+        finally:
+            postponement.cancel()
 
     async def ask_parallel(
         self, name: str, *commands: Command, timeout: float = ANSWER_SECONDS

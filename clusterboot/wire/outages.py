@@ -24,17 +24,17 @@ _MIN_PAUSE_SECONDS = 0.05
 _MAX_PAUSE_SECONDS = 2.0
 
 NO_TROUBLE = Cause(0)
-# A node that is silent or runs a script. A request that is on its way keeps its connection.
-STALLS = Cause.SILENT | Cause.TIMED_OUT | Cause.BUSY
-# A firewall that resets connections also refuses new ones, and a cluster is down while a primary is silent.
-STALLS_AND_RESETS = STALLS | Cause.UNREACHABLE | Cause.TOO_MANY_CLIENTS | Cause.CLUSTER_DOWN
+# A node is silent or runs a script. A cluster is down while one of its primaries is silent.
+STALLS = Cause.SILENT | Cause.TIMED_OUT | Cause.BUSY | Cause.CLUSTER_DOWN
+# A firewall that resets connections also refuses new ones, and the broken ones may use up maxclients.
+STALLS_AND_RESETS = STALLS | Cause.UNREACHABLE | Cause.TOO_MANY_CLIENTS
 
 # A command that gets one of these replies has not run.
 BUSY = "BUSY "
 CLUSTER_DOWN = "CLUSTERDOWN The cluster is down"
 
 T = TypeVar("T")
-# This callback gets the problem of each node that is being waited for.
+# This callback gets the node and the problem that a request waits for. It gets nothing once the wait is over.
 OnWaiting = Callable[[Mapping[str, Problem]], None]
 
 
@@ -45,7 +45,6 @@ class Outages:
         self._needed_nodes: set[str] = set()
         self._causes = NO_TROUBLE
         self._on_waiting: OnWaiting = lambda problems: None
-        self._problem_by_node: dict[str, Problem] = {}
 
     def depend_on(self, names: Iterable[str]) -> None:
         """Name nodes that the run needs. They must have answered, so that a wrong address fails at once."""
@@ -69,33 +68,34 @@ class Outages:
     async def outlast(self, name: str, attempt: Callable[[], Awaitable[T]]) -> T:
         """Repeat a request to a node until it succeeds. Raises NodeFailed if waiting does not help."""
         clock = asyncio.get_running_loop().time
-        first_problem = None
-        failing_since = 0.0
-        while True:
-            attempted_at = clock()
-            try:
-                result = await attempt()
-            except NodeFailed as failed:
-                problem = failed.problems[0]
-                if not self.waits_out(name, problem.cause) or problem.lasting is Lasting.UNTIL_FIXED:
-                    raise
-                if first_problem is None:
-                    first_problem = problem
-                    failing_since = attempted_at if problem.cause is Cause.SILENT else clock()
-                waited = clock() - failing_since
-                if waited >= OUTAGE_SECONDS:
-                    raise NodeFailed(first_problem) from failed
-                await self._pause(name, problem, waited)
-                continue
-            if first_problem and self._problem_by_node.pop(name, None):
-                self._on_waiting(self._problem_by_node)
-            return result
+        attempted_at = clock()
+        try:
+            return await attempt()
+        except NodeFailed as failed:
+            if not self._may_pass(name, failed):
+                raise
+            first_problem = failed.problems[0]
+        failing_since = attempted_at if first_problem.cause is Cause.SILENT else clock()
+        try:
+            while (waited := clock() - failing_since) < OUTAGE_SECONDS:
+                self._on_waiting({name: first_problem})
+                note_progress()  # so that the run ends with the node's problem, and not with its own timeout
+                await asyncio.sleep(min(max(_PAUSE_SHARE * waited, _MIN_PAUSE_SECONDS), _MAX_PAUSE_SECONDS))
+                try:
+                    return await attempt()
+                except NodeFailed as failed:
+                    if not self._may_pass(name, failed):
+                        raise
+        finally:
+            self._on_waiting({})
+        # The run may continue without the node, as after a failover. It must not wait for it again.
+        self._needed_nodes.discard(name)
+        note_progress()
+        raise NodeFailed(first_problem)
 
-    async def _pause(self, name: str, problem: Problem, waited: float) -> None:
-        self._problem_by_node[name] = problem
-        self._on_waiting(self._problem_by_node)
-        note_progress()  # so that the run ends with the node's problem, and not with its own timeout
-        await asyncio.sleep(min(max(_PAUSE_SHARE * waited, _MIN_PAUSE_SECONDS), _MAX_PAUSE_SECONDS))
+    def _may_pass(self, name: str, failed: NodeFailed) -> bool:
+        problem = failed.problems[0]
+        return self.waits_out(name, problem.cause) and problem.lasting is not Lasting.UNTIL_FIXED
 
 
 def raise_if_not_run(node: str, replies: Iterable[object], *errors: str) -> None:

@@ -9,7 +9,7 @@ import asyncio
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 
-from clusterboot.base.deadline import Deadline, note_progress
+from clusterboot.base.deadline import LONG_PAUSE_SECONDS, Deadline, note_progress
 from clusterboot.base.wording import duration
 from clusterboot.core.nodes.data_files import (
     REWRITE_AOF,
@@ -98,7 +98,8 @@ async def wait_for_aof(fleet: Asker, view: View, report: Reporter) -> bool:
 async def _wait_while(
     is_busy: Callable[[Mapping[str, str]], bool], fleet: Asker, view: View, report: Reporter
 ) -> dict[str, str]:
-    deadline = Deadline(_STUCK_SECONDS, bounded=False)
+    # A node that was frozen has made no progress, but its save is not stuck.
+    deadline = Deadline(_STUCK_SECONDS, bounded=False, long_pause=LONG_PAUSE_SECONDS)
     report_at = now() + _QUIET_SECONDS
     while True:
         replies = await fleet.ask(view.name, INFO_PERSISTENCE)

@@ -29,8 +29,6 @@ from clusterboot.wire.replies import Command, Reply, raise_errors
 _LINES_PER_ROUND = 2_500
 # Min nodes that a round reads in full, however many lines they have.
 _MIN_SAMPLE = 4
-# If more seconds than this pass between two looks, a node has just come back or this machine was paused.
-LONG_PAUSE_SECONDS = 5.0
 
 
 class Watch:

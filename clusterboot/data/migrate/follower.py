@@ -14,7 +14,7 @@ from clusterboot.core.keys.differences import MISSING, NO_TTL
 from clusterboot.core.keys.node_keys import batches
 from clusterboot.core.keys.rdb_types import may_have_inner_ttls
 from clusterboot.core.nodes.views import group_pairs, to_int
-from clusterboot.data.lasting_connection import info_fields
+from clusterboot.data.lasting_connection import RAW_INFO_REPLICATION, info_fields
 from clusterboot.data.migrate.backlog import MEDIUM_KEY_BYTES, Backlog, Group, Obstacle, Replay
 from clusterboot.data.migrate.cutover_timing import overflow_problem
 from clusterboot.data.migrate.feed import Feed
@@ -32,7 +32,6 @@ from clusterboot.wire.ask import now
 from clusterboot.wire.raw import RawReply, any_rejected, encode_command, encode_per_key
 from clusterboot.wire.replies import Rejected, permission_problem, raise_errors
 
-_INFO_REPLICATION = encode_command(b"INFO", b"replication")
 # Give up if the backlog has more changed keys than this. Each key's name takes about 100 bytes of this
 # machine's memory.
 _MAX_CHANGED_KEYS = 10_000_000
@@ -84,7 +83,7 @@ class Follower:
 
     async def collect(self) -> None:
         """Extend the backlog until it has every write that the source has acknowledged so far."""
-        [info] = await self._ask_source("INFO", [_INFO_REPLICATION])
+        [info] = await self._ask_source("INFO", [RAW_INFO_REPLICATION])
         await self._feed.wait_for(_replication_offset(info))
         await self._parse_feed()
 
@@ -210,7 +209,7 @@ class Follower:
         for group in groups:
             keys, _ = self._served_keys(group)
             served.append(keys)
-            commands += [_MULTI, *encode_per_key(["DUMP"], keys), _INFO_REPLICATION, _EXEC]
+            commands += [_MULTI, *encode_per_key(["DUMP"], keys), RAW_INFO_REPLICATION, _EXEC]
         replies = await self._ask_source("EXEC", commands, ignore="^OOM|^EXECABORT")
         if any_rejected(replies):
             return []

@@ -13,7 +13,7 @@ from clusterboot.base.deadline import note_progress
 from clusterboot.core.nodes.parsing import parse_fields
 from clusterboot.core.nodes.saves import save_progress
 from clusterboot.core.nodes.views import View, to_int
-from clusterboot.data.lasting_connection import LastingConnection, info_fields
+from clusterboot.data.lasting_connection import RAW_INFO_REPLICATION, LastingConnection, info_fields
 from clusterboot.data.session import running_alongside
 from clusterboot.errors import NodeFailed
 from clusterboot.wire.ask import INFO_PERSISTENCE, Asker
@@ -25,7 +25,6 @@ from clusterboot.wire.replies import raise_errors
 _CAPABILITIES = encode_command(b"REPLCONF", b"capa", b"eof", b"capa", b"psync2")
 # Ask for an RDB file without keys. Redis 6.2 does not know that option, and sends all keys.
 _NO_KEYS = encode_command(b"REPLCONF", b"rdb-filter-only", b"")
-_INFO_REPLICATION = encode_command(b"INFO", b"replication")
 
 
 class WritesMissed(Exception):
@@ -87,7 +86,7 @@ class ReplicationLink:
         naming = encode_command(b"CLIENT", b"SETNAME", self._client_name.encode())
         replies = await connection.ask("CLIENT SETNAME", naming, count=1)
         raise_errors(self.node, *replies)
-        replies = await connection.ask("REPLCONF", _CAPABILITIES + _NO_KEYS + _INFO_REPLICATION, count=3)
+        replies = await connection.ask("REPLCONF", _CAPABILITIES + _NO_KEYS + RAW_INFO_REPLICATION, count=3)
         raise_if_not_run(self.node, replies, BUSY)
         accepted, _may_be_rejected, info = replies
         raise_errors(self.node, accepted)

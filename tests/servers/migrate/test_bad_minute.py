@@ -288,6 +288,24 @@ def test_trouble_that_lasts_ends_the_run_with_its_cause(cluster):
     move.assert_source_serves(outcome)
 
 
+@pytest.mark.soak  # it waits out the whole minute
+def test_a_target_that_stays_silent_ends_the_run(cluster):
+    move = Move(server(cluster), as_target(server(cluster)), "--to-standalone")
+    move.target.ok(0, "ACL", "SETUSER", "ops", "on", f">{SECRET}", "~*", "+@all")
+    with (
+        behind_proxy(move.target, auth={"username": "ops", "password": SECRET}) as network,
+        move.ready() as process,
+    ):
+        network.stall(1000)
+        polls = calls(move.source, "info")
+        wait_until(lambda: calls(move.source, "info") > polls + 400, "the first write comes seconds later")
+        move.source.ok(0, "SET", "order", 1)
+        process.wait(120)
+        outcome = finish(process)
+    assert "not-answering" in outcome.codes()
+    move.assert_source_serves(outcome)
+
+
 def test_without_the_right_to_kill_a_lost_write_ends_the_run_and_its_hint_helps(cluster, monkeypatch):
     monkeypatch.setenv("OPS", SECRET)
     move = Move(server(cluster), cluster(1).form())
@@ -313,6 +331,18 @@ def test_without_the_right_to_kill_a_lost_write_ends_the_run_and_its_hint_helps(
         cause_resets()
         run(*printed(hint(outcome), "migrate"))
     assert (to_target.resets, target.ok(0, "GET", "order")) == (2, "first")
+
+
+def test_idle_connections_that_are_reset_after_the_last_checks_do_not_end_the_cutover(cluster):
+    move = Move(server(cluster), cluster(2).form(replicas=1))
+    with (
+        behind_proxy(move.source) as to_source,
+        behind_proxy(move.target) as to_target,
+        move.ready() as process,
+    ):
+        to_source.before(b"CLIENT\r\n$4\r\nLIST", to_target.reset)
+        outcome = confirm(process)
+    assert (outcome.exit, to_target.resets) == (0, 1), outcome
 
 
 def test_a_reset_in_the_pause_is_not_waited_out(cluster):

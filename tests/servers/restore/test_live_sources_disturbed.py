@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import signal
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -9,6 +10,7 @@ import pytest
 from tests.clients.load import Data
 from tests.clients.writer import writing
 from tests.harness.cli import run
+from tests.harness.resp import call
 from tests.harness.shards import shards
 from tests.servers.backups import STANDALONE, release
 from tests.servers.backups import cluster as cluster
@@ -87,6 +89,22 @@ def test_a_node_that_has_given_away_all_slots_before_its_turn_does_not_count_as_
         rebalance(source, 2, slots=[None, "none"])
         release(process)
         assert_copied(finish(process), data, target)
+
+
+@pytest.mark.soak  # it waits a minute for the hung node
+def test_the_copy_follows_the_failover_of_a_primary_that_hangs_before_its_turn(cluster):
+    source, target, data = cluster(4).form(replicas=1), cluster(1).form(), Data(6000)
+    data.fill(source.address)
+    last = max(shards(source.address), key=lambda shard: min(shard.slots))
+    hung = source.addresses.index(last.address)
+    source.wait_replicated(hung)
+    with target.held_restore(source.path) as process:
+        source.servers.processes[hung].send_signal(signal.SIGSTOP)
+        call(last.replicas[0], "CLUSTER", "FAILOVER", "TAKEOVER")
+        release(process)
+        outcome = finish(process, 120)
+    assert outcome.exit == 0, outcome
+    assert data.compare(target.address) == []
 
 
 def test_the_copy_follows_a_failover(cluster):
