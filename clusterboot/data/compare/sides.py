@@ -125,16 +125,14 @@ class Reader:
             return [reply] * len(keys.slots)
         with self._session.rewording_errors():
             replies = await self._router.ask(command, keys.slots, keys.encoded, Form.KEYS)
-            if any_rejected(replies):
-                names = [command] * len(replies)
-                _raise_errors(self._router, names, keys.slots, replies)
-            self._check_reply_types(command, keys, replies)
+            self._check_replies(command, keys, replies)
         return replies
 
-    def _check_reply_types(self, command: str, keys: Keys, replies: Sequence[object]) -> None:
+    def _check_replies(self, command: str, keys: Keys, replies: Sequence[object]) -> None:
         expected = _REPLY_TYPES[command]
         if expected.issuperset(map(type, replies)):  # no Python code per reply
             return
+        _raise_errors(self._router, [command] * len(replies), keys.slots, replies)
         for slot, reply in zip(keys.slots, replies, strict=True):
             if type(reply) not in expected:
                 raise odd_reply_error(self._router.owners[slot], f"{command} returned an unexpected type")
