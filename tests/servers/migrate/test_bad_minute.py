@@ -237,7 +237,7 @@ def test_if_the_backlog_lacks_the_missed_writes_the_run_ends_without_a_fork(clus
     source = move.source
     with behind_proxy(source) as network:
         with move.ready() as process:
-            network.reset(1, swallowing=0.5)
+            network.reset(60)
             for number in range(30):
                 source.ok(0, "SET", number, "x" * 100_000)
             network.deliver_late()  # a dead feed would keep its part of the backlog
@@ -248,6 +248,7 @@ def test_if_the_backlog_lacks_the_missed_writes_the_run_ends_without_a_fork(clus
                 ),
                 "the backlog is trimmed",
             )
+            network.reset()  # this ends the refusals
             outcome = stopped(process)
         assert (outcome.exit, outcome.codes(), source.info(0, "stats")["sync_full"]) == (
             5,
