@@ -7,9 +7,9 @@ import socket
 import struct
 import threading
 from collections.abc import Callable, Sequence
-from concurrent.futures import Future
-from contextlib import AsyncExitStack, closing, suppress
-from functools import partial
+from contextlib import closing, suppress
+
+from tests.harness.proxy import Proxy
 
 
 class _Pipe:
@@ -30,31 +30,20 @@ def _reset(client: asyncio.StreamWriter) -> None:
     client.transport.abort()
 
 
-class BadNetwork:
+class BadNetwork(Proxy):
     """Within the block, `addresses` lead to the `servers`. Each kind of trouble begins at once, and passes.
 
     A reset does not reach the servers. Their ends stay open until `deliver_late`, as behind a firewall.
     """
 
     def __init__(self, servers: Sequence[str]) -> None:
-        self._servers = servers
+        super().__init__(servers)
         self._pipes: set[_Pipe] = set()
         self._cut_pipes: list[_Pipe] = []
         self._triggers: list[tuple[bytes, bool, Callable[[], object]]] = []
         self._stalled_until = 0.0
         self._refusing_until = 0.0
         self.resets = 0
-
-    def __enter__(self) -> BadNetwork:
-        listening: Future[list[str]] = Future()
-        self._thread = threading.Thread(target=lambda: asyncio.run(self._serve(listening)), daemon=True)
-        self._thread.start()
-        self.addresses = listening.result(timeout=30)
-        return self
-
-    def __exit__(self, *exc: object) -> None:
-        self._loop.call_soon_threadsafe(self._stop.set)
-        self._thread.join()
 
     def stall(self, seconds: float) -> None:
         """Hold back all data for `seconds`."""
@@ -110,17 +99,6 @@ class BadNetwork:
             if fires_after == was_sent and request in data:
                 self._triggers.remove(trigger)
                 trouble()
-
-    async def _serve(self, listening: Future[list[str]]) -> None:
-        self._loop, self._stop = asyncio.get_running_loop(), asyncio.Event()
-        async with AsyncExitStack() as stack:
-            ports = []
-            for server in self._servers:
-                proxy = await asyncio.start_server(partial(self._connect, server), "127.0.0.1", 0)
-                stack.callback(proxy.close)
-                ports.append(proxy.sockets[0].getsockname()[1])
-            listening.set_result([f"127.0.0.1:{port}" for port in ports])
-            await self._stop.wait()
 
     async def _connect(
         self, address: str, requests: asyncio.StreamReader, client: asyncio.StreamWriter
