@@ -73,7 +73,8 @@ class Speed(NamedTuple):
         window_seconds = last.seconds - first.seconds
         if window_seconds >= _MIN_RATE_SECONDS:
             first_amount: int = getattr(first, field)
-            return (last_amount - first_amount) / window_seconds
+            growth = max(0, last_amount - first_amount)  # a count falls back if a window fails
+            return growth / window_seconds
         # The events are too close together, so measure from the start of the move or the copy.
         if last.seconds >= _MIN_RATE_SECONDS:
             return last_amount / last.seconds
