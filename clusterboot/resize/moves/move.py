@@ -37,7 +37,7 @@ from clusterboot.resize.moves.resurrected_keys import warn_of_resurrected
 from clusterboot.resize.moves.schedule import Schedule
 from clusterboot.resize.moves.slot_owners import wait_for_agreement, wait_for_state_ok
 from clusterboot.resize.moves.successors import Successors
-from clusterboot.wire.ask import FAST_POLL_SECONDS, Asker, finish_tasks, now, poll_while, with_distance
+from clusterboot.wire.ask import Asker, finish_tasks, now, with_distance
 
 # Seconds that a window in progress gets to finish when the run is stopping, before it is canceled.
 _GRACE_SECONDS = 5.0
@@ -136,29 +136,6 @@ class Mover:
                 if not replaced:
                     raise
                 self.failed_over = True
-
-    @asynccontextmanager
-    async def idle_primary(self, primary: View, others: Sequence[View]) -> AsyncIterator[View]:
-        """Wait until `primary` and at least one of the `others` are idle, and yield that other primary.
-
-        A node is idle if it is not sending slots. Within the block, neither of the two starts sending, so
-        both shards may get a new epoch (see `Schedule`). The source of a failed window does not count as
-        idle, because the window's target may have claimed the slots.
-        """
-
-        def is_idle(view: View) -> bool:
-            unconfirmed_sources = {source for source, _ in self._unconfirmed}
-            return view.name not in unconfirmed_sources and not self._schedule.is_exporting(view.name)
-
-        async def must_wait() -> bool:
-            if not is_idle(primary):
-                return True
-            return not any(is_idle(view) for view in others)
-
-        await poll_while(must_wait, pause=FAST_POLL_SECONDS)
-        other = next(view for view in others if is_idle(view))
-        async with self._schedule.keep_from_exporting(primary.name, other.name):
-            yield other
 
     def count_arrived(self, views: Views) -> None:
         """Count the slots that arrived even though their window failed. `views` must be fresh."""

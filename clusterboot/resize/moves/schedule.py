@@ -54,21 +54,6 @@ class Schedule:
                 self._changed.notify_all()
             await asyncio.sleep(0)  # let waiting windows go first
 
-    def is_exporting(self, name: str) -> bool:
-        """Return whether a node is the source of a window right now."""
-        return self._exports[name] > 0
-
-    @asynccontextmanager
-    async def keep_from_exporting(self, *names: str) -> AsyncIterator[None]:
-        """Keep these nodes from starting an export within the block."""
-        self._imports.update(names)  # a node that counts as importing starts no export
-        try:
-            yield
-        finally:
-            self._imports.subtract(names)
-            async with self._changed:
-                self._changed.notify_all()
-
     @asynccontextmanager
     async def reserve_target(self, target: str) -> AsyncIterator[None]:
         """Wait until `target` has no other imports, and allow no new ones within the block.

@@ -41,7 +41,7 @@ GOSSIP_SECONDS = 10.0
 # Max seconds for retrying a rejected SETSLOT. That is enough for Redis to delete the keys of slots that it
 # has migrated atomically.
 _SETSLOT_RETRY_SECONDS = 10.0
-_BUMP_EPOCH: Command = ("CLUSTER", "BUMPEPOCH")  # a no-op if the node already has the highest epoch
+BUMP_EPOCH: Command = ("CLUSTER", "BUMPEPOCH")  # a no-op if the node already has the highest epoch
 # Max SETSLOTs per request, because the node serves no clients while it runs a request.
 _MAX_SETSLOTS = 64
 # The timeout of such a request.
@@ -312,7 +312,7 @@ class Handover:
         highest = to_int(fields.get("cluster_current_epoch", ""))
         if own > 0 and own == highest:
             return True
-        [bumped] = await self._fleet.ask(self._target.name, _BUMP_EPOCH)
+        [bumped] = await self._fleet.ask(self._target.name, BUMP_EPOCH)
         return not isinstance(bumped, Rejected)
 
 

@@ -5,96 +5,82 @@ wait in its socket while one of its replicas is elected. When the target resumes
 the elected replica, and the target wins if its ID is lower. The replica then syncs from the target, and drops
 all writes since the election. A target that crashes just after the command also comes back with that epoch.
 
-So an elected replica's epoch is raised by two. CLUSTER BUMPEPOCH does nothing on a node that has the highest
-epoch, so another primary bumps its own epoch first.
+So the replicas of a silent target run CLUSTER BUMPEPOCH before the election. That uses up the target's epoch,
+and the election takes a higher one. A replica never announces an epoch of its own, so it causes no collision.
+
+After the election it is too late. The replica's packets with the equal epoch then wait in the frozen target's
+sockets. The target settles that collision by taking an epoch above all that it has heard of
+(clusterHandleConfigEpochCollision). It can also collide with the target of another move that took the same
+epoch. Nothing prevents that, so `check` looks at who has won.
 """
 
 from __future__ import annotations
 
 import asyncio
-from contextlib import suppress
-from functools import partial
 
 from clusterboot.core.control.replica_wait import read_replication
-from clusterboot.core.nodes.parsing import parse_fields
-from clusterboot.core.nodes.views import View, Views, to_int
+from clusterboot.core.nodes.views import View, Views
 from clusterboot.core.up.run import Run
 from clusterboot.errors import NodeFailed, raise_problems
-from clusterboot.resize.moves.claims import send_meet
-from clusterboot.resize.moves.move import Mover
-from clusterboot.resize.moves.slot_owners import GOSSIP_SECONDS
-from clusterboot.resize.rebalance.undone_failovers import Candidate, lost_writes_problem, low_epoch_warning
-from clusterboot.wire.ask import CLUSTER_INFO, ask_or_raise, poll_while
+from clusterboot.resize.moves.slot_owners import BUMP_EPOCH
+from clusterboot.resize.rebalance.undone_failovers import (
+    Candidate,
+    is_undecided,
+    lost_writes_problem,
+    low_epoch_warning,
+)
+from clusterboot.wire.ask import PING, Asker, as_text, poll_while
 
-# Seconds between two looks at a target's replica. An election takes longer.
+# Seconds between two looks at a target and its replica.
 _WATCH_SECONDS = 0.25
-# Max seconds for raising an epoch. This must exceed 30 s, because all other primaries may be waiting that
-# long for a reply from the target. But it must be short enough to warn the user before the run times out.
-_PROTECT_SECONDS = 35.0
 
 
 class FrozenTargets:
     """Watches each target's replicas, from the target's first move until all nodes have answered again."""
 
-    def __init__(self, run: Run, mover: Mover) -> None:
+    def __init__(self, run: Run) -> None:
         self._run = run
-        self._mover = mover
         self._candidates: dict[str, Candidate] = {}
         self._watchers: dict[str, asyncio.Task[None]] = {}
         run.exit_stack.callback(self._stop_watching)
 
     def watch(self, target: View) -> None:
         """Start watching the replicas of a node that is about to receive slots."""
-        views = self._run.views
-        for name, replica in views.items():
+        for name, replica in self._run.views.items():
             if replica.me.primary_id == target.id and name not in self._watchers:
                 self._candidates[name] = Candidate(replica, primary=target)
-                protection = self._protect_if_elected(replica, target, views)
-                self._watchers[name] = asyncio.create_task(protection)
+                self._watchers[name] = asyncio.create_task(self._protect_until_elected(replica, target))
 
     def check(self, views: Views) -> None:
         """Stop watching after a look at all nodes. Raises NodeFailed if a target has taken its shard back."""
         self._stop_watching()
         raise_problems(lost_writes_problem(candidate, views) for candidate in self._candidates.values())
-        # Keep a candidate for the next check while its target is still a primary. If the target and the
-        # replica have equal epochs, the target may yet win.
-        current_primaries = {view.name for view in views.primaries}
-        for name, candidate in list(self._candidates.items()):
-            target = candidate.primary  # the replica's primary before the move
-            if target.name not in current_primaries:
-                del self._candidates[name]
+        self._candidates = {
+            name: candidate for name, candidate in self._candidates.items() if is_undecided(candidate, views)
+        }
 
     def _stop_watching(self) -> None:
         for task in self._watchers.values():
             task.cancel()
         self._watchers.clear()
 
-    async def _protect_if_elected(self, replica: View, target: View, views: Views) -> None:
-        async def is_not_elected() -> bool:
-            return not await self._is_primary(replica)
-
-        await asyncio.sleep(_WATCH_SECONDS)
-        await poll_while(is_not_elected, pause=_WATCH_SECONDS)
+    async def _protect_until_elected(self, replica: View, target: View) -> None:
+        """Raise the replica's epoch once in each outage of the target. Warn of an election without that."""
+        is_protected = False
+        # The run's own connection to a frozen target is busy with the request that waits there.
+        with self._run.fleet.separate_connections() as fleet:
+            while True:
+                await asyncio.sleep(_WATCH_SECONDS)
+                is_silent = await _stays_silent(fleet, target)
+                if await self._is_primary(replica):
+                    break
+                if not is_silent:
+                    is_protected = False
+                elif not is_protected:
+                    is_protected = await self._raise_epoch(replica)
         self._candidates[replica.name] = Candidate(replica, primary=target, elected=True)
-        protected = False
-        with suppress(TimeoutError):
-            async with asyncio.timeout(_PROTECT_SECONDS):
-                protected = await self._protect(replica, target, views)
-        if not protected:
+        if is_silent and not is_protected:
             self._run.warn([low_epoch_warning(replica.name, target.name)])
-
-    async def _protect(self, elected: View, target: View, views: Views) -> bool:
-        """Raise the epoch of `elected` with the help of another primary. Returns whether that worked."""
-        others = [view for view in views.primaries if view.id != target.id]
-        while others:
-            # `target` stands for the shard of `elected`, because moves keep the names in their plan.
-            async with self._mover.idle_primary(target, others) as other:
-                with suppress(NodeFailed):
-                    raised = await self._raise_both_epochs(elected, other)
-                    if raised:
-                        return True
-            others.remove(other)  # that failed, so try the next idle primary
-        return False
 
     async def _is_primary(self, view: View) -> bool:
         try:
@@ -103,34 +89,32 @@ class FrozenTargets:
             return False
         return fields.get("role") == "master"
 
-    async def _raise_both_epochs(self, elected: View, other: View) -> bool:
-        """Raise the epoch of `other`, and then that of `elected`. Returns whether that has worked."""
-        raised = await self._raise_epoch(other, above=elected)
-        if not raised:
+    async def _raise_epoch(self, replica: View) -> bool:
+        """Have a replica take the next epoch. Returns whether that has worked."""
+        try:
+            [reply] = await self._run.fleet.ask(replica.name, BUMP_EPOCH)
+        except NodeFailed:
             return False
-        return await self._raise_epoch(elected, above=other)
+        return as_text(reply).startswith("BUMPED")
 
-    async def _raise_epoch(self, view: View, *, above: View) -> bool:
-        """Give the primary `view` a higher epoch than `above` has. Returns whether that has worked."""
-        epoch = await self._read_epoch(above, "cluster_my_epoch")
-        tell_if_behind = partial(self._tell_epoch_if_behind, sender=above, receiver=view, epoch=epoch)
-        is_still_behind = await poll_while(tell_if_behind, GOSSIP_SECONDS)
-        if is_still_behind:
-            return False
-        if not await self._is_primary(view):
-            return False
-        await ask_or_raise(self._run.fleet, view.name, ("CLUSTER", "BUMPEPOCH"))
+
+async def _stays_silent(fleet: Asker, target: View) -> bool:
+    """Return whether a target gives no answer for half its node timeout.
+
+    Within that time, all nodes ping each other, so the replicas hear of every epoch that the target can have
+    heard of. An election starts only after the whole node timeout.
+    """
+
+    async def is_unanswered() -> bool:
+        try:
+            await fleet.ask(target.name, PING)
+        except NodeFailed:
+            return True
+        return False
+
+    try:
+        async with asyncio.timeout(target.node_timeout / 2):
+            await poll_while(is_unanswered, pause=_WATCH_SECONDS)
+    except TimeoutError:
         return True
-
-    async def _tell_epoch_if_behind(self, sender: View, receiver: View, epoch: int) -> bool:
-        """Return whether `receiver` has yet to hear of `epoch`. If so, have `sender` send it a MEET."""
-        known_epoch = await self._read_epoch(receiver, "cluster_current_epoch")
-        if known_epoch >= epoch:
-            return False
-        await send_meet(self._run.fleet, sender, receiver)
-        return True
-
-    async def _read_epoch(self, view: View, field: str) -> int:
-        replies = await self._run.fleet.ask(view.name, CLUSTER_INFO)
-        fields = parse_fields(*replies)
-        return to_int(fields.get(field, ""))
+    return False

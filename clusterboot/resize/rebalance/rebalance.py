@@ -113,7 +113,7 @@ class Rebalance(NoRebalance):
         self._failed_stages = 0
         self._saves = PendingSaves(run)
         self._disk_update = DiskUpdate(run, self._saves)
-        self._frozen_targets = FrozenTargets(run, self._mover)
+        self._frozen_targets = FrozenTargets(run)
         self._retired_servers = RetiredServers(run)
         # The next two fields give each node's number of keys that clients cannot reach. `_unserved` is set if
         # the keys were counted at the first look. `_unserved_task` is set if a background task counts them.

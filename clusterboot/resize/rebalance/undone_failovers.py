@@ -48,6 +48,21 @@ def lost_writes_problem(candidate: Candidate, views: Views) -> Problem | None:
     )
 
 
+def is_undecided(candidate: Candidate, views: Views) -> bool:
+    """Return whether the old primary could still take the shard from its replica.
+
+    It cannot once it has given up the shard's slots. It may stay a primary all the same, with slots that it
+    received just before it froze. The run then moves the shard's slots back to it, which loses nothing.
+    """
+    replica = views.get(candidate.replica.name)
+    primary = views.get(candidate.primary.name)
+    if primary is None or primary.me.is_replica:
+        return False
+    if replica is None or replica.me.is_replica:
+        return True
+    return bool(primary.me.slots & replica.me.slots)
+
+
 def _has_won_election(before: View, after: View) -> bool:
     """Return whether most primaries have voted for a replica between the views `before` and `after`."""
     votes_after = to_int(after.cluster.get(VOTES, ""))

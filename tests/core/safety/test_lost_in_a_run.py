@@ -17,7 +17,7 @@ from clusterboot.core.safety.unsaved_keys import (
     restarted_from_dump,
     stopped_early_warning,
 )
-from clusterboot.resize.rebalance.undone_failovers import Candidate, lost_writes_problem
+from clusterboot.resize.rebalance.undone_failovers import Candidate, is_undecided, lost_writes_problem
 from tests.core.goal.live_clusters import running
 
 RESTARTED = {"run_id": "new"}
@@ -75,6 +75,28 @@ def test_writes_are_lost_if_an_elected_replica_follows_its_unchanged_primary(vot
         change(world)
     views = world.views().with_views({"p1-1": with_votes(world.view("p1-1"), votes)})
     assert bool(lost_writes_problem(candidate, views)) == lost
+
+
+def keep_only_new_slots(world) -> None:
+    fail_over(world, old_knows=False)
+    world["p1"].slots, world["p2"].slots = world["p2"].slots.take(2)
+
+
+@pytest.mark.parametrize(
+    ("change", "undecided"),
+    [
+        (None, True),
+        (lambda world: fail_over(world, old_knows=False), True),
+        (fail_over, False),
+        (keep_only_new_slots, False),
+    ],
+)
+def test_a_failover_is_decided_once_the_old_primary_has_given_up_its_slots(change, undecided) -> None:
+    world = running(3, 1)
+    candidate = Candidate(world.view("p1-1"), world.view("p1"), elected=True)
+    if change:
+        change(world)
+    assert is_undecided(candidate, world.views()) == undecided
 
 
 def test_only_slots_that_were_served_in_the_run_stop_it() -> None:

@@ -6,7 +6,7 @@ import os
 import re
 import signal
 import threading
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import contextmanager
 
 import pytest
@@ -47,7 +47,9 @@ class FrozenTarget:
     """Three shards. The target has a replica, and the lower ID, which wins if their epochs are equal."""
 
     def __init__(self, start: Start, kind: str) -> None:
-        self.nodes = start(4, kind=kind, extra=(*QUICK, *AOF), node_timeout=2000)
+        # Redis logs a collision of epochs only at this level.
+        options = (*QUICK, *AOF, "--loglevel", "verbose")
+        self.nodes = start(4, kind=kind, extra=options, node_timeout=4000)
         self.target, self.replica = sorted((0, 1), key=self.nodes.id)
 
     def topology(self, port: int, moved: str):
@@ -61,7 +63,7 @@ class FrozenTarget:
         return nodes.file(nodes=[{"host": "127.0.0.1", **entry} for entry in entries])
 
     @contextmanager
-    def elected(self, *, denied: Sequence[int] = ()):
+    def elected(self, *, replica_may_bump: bool = True):
         """Yield the run once the replica has taken over from the frozen target, and has accepted a write."""
         nodes = self.nodes
         with freezing_relay(nodes, self.target) as port:
@@ -70,14 +72,11 @@ class FrozenTarget:
             fill(nodes, SOURCE, range(1), 20)
             nodes.ok(self.target, "SET", "{a}old", "x")
             nodes.wait_replicated(self.target)
-            for index in denied:
-                nodes.ok(index, "ACL", "SETUSER", "default", "-cluster|bumpepoch")
+            if not replica_may_bump:
+                nodes.ok(self.replica, "ACL", "SETUSER", "default", "-cluster|bumpepoch")
             with launch("up", self.topology(port, "0,"), "--rebalance", "-o", "json") as process:
                 nodes.until(lambda: nodes.call(self.replica, "SET", "{a}new", "x") == "OK", "it is elected")
                 yield process
-
-    def epoch(self, index: int) -> int:
-        return int(re.search(r"my_epoch:(\d+)", self.nodes.ok(index, "CLUSTER", "INFO"))[1])
 
 
 @pytest.mark.parametrize(
@@ -90,23 +89,26 @@ def test_a_target_that_comes_back_does_not_take_its_shard_back(start, server_kin
     nodes = scene.nodes
     with scene.elected() as process:
         read_until(process, process.stderr, "not answering: target")
-        assert scene.epoch(scene.replica) > scene.epoch(THIRD) > scene.epoch(SOURCE)
         # Valkey would claim a slot that its source has given up, with the highest epoch.
         assert bool(shards.open_slots([nodes.addresses[SOURCE]])) == (server_kind == "valkey80")
         comes_back(nodes.servers, scene.target)
         outcome = finish(process, 120)
     assert outcome.exit == 0, outcome
+    assert "epoch-not-raised" not in outcome.out
+    # Whether the target wins a collision depends on the order in which it reads its sockets.
+    assert "configEpoch collision" not in nodes.servers.log(scene.target)
     nodes.until(lambda: [nodes.ok(index, "DBSIZE") for index in (0, 1)] == [22, 22], "both have all keys")
 
 
 def test_the_run_fails_if_the_target_has_taken_its_shard_back(start: Start, server_kind: str) -> None:
     scene = FrozenTarget(start, server_kind)
-    with scene.elected(denied=(SOURCE, THIRD)) as process:
+    with scene.elected(replica_may_bump=False) as process:
         read_until(process, process.stderr, "epoch-not-raised")
         scene.nodes.servers.cont(scene.target)
         outcome = finish(process, 120)
     assert scene.nodes.ok(scene.target, "GET", "{a}new") is None
     assert (outcome.exit, outcome.named()) == (5, [("writes-lost", "target", "replica")]), outcome
+    assert "configEpoch collision" in scene.nodes.servers.log(scene.target)
 
 
 @pytest.mark.parametrize("server_kind", ["valkey91"], indirect=True)
