@@ -73,7 +73,7 @@ class Speed(NamedTuple):
         window_seconds = last.seconds - first.seconds
         if window_seconds >= _MIN_RATE_SECONDS:
             first_amount: int = getattr(first, field)
-            growth = max(0, last_amount - first_amount)  # a count falls back if a window fails
+            growth = max(0, last_amount - first_amount)  # the count drops when a window fails
             return growth / window_seconds
         # The events are too close together, so measure from the start of the move or the copy.
         if last.seconds >= _MIN_RATE_SECONDS:

@@ -46,7 +46,7 @@ def test_the_rate_is_that_of_the_last_half_minute() -> None:
     assert len(speed([*fast, *slow]).events) == 31
 
 
-def test_a_count_that_falls_back_gives_no_rate() -> None:
+def test_a_count_that_drops_gives_no_rate() -> None:
     failed_window = [MoveProgress(0, 1000, 30, 1500, 8.0), MoveProgress(0, 1000, 0, 1500, 11.0)]
     assert speed(failed_window).rate("keys") == 0
 

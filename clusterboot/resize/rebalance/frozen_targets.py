@@ -5,13 +5,16 @@ wait in its socket while one of its replicas is elected. When the target resumes
 the elected replica, and the target wins if its ID is lower. The replica then syncs from the target, and drops
 all writes since the election. A target that crashes just after the command also comes back with that epoch.
 
-So the replicas of a silent target run CLUSTER BUMPEPOCH before the election. That uses up the target's epoch,
-and the election takes a higher one. A replica never announces an epoch of its own, so it causes no collision.
+So the replicas of a silent target run CLUSTER BUMPEPOCH before the election. That uses up the epoch that the
+target would take, and the election gets a higher one. A replica announces only its primary's epoch, so the
+bump cannot cause a collision.
 
-After the election it is too late. The replica's packets with the equal epoch then wait in the frozen target's
-sockets. The target settles that collision by taking an epoch above all that it has heard of
-(clusterHandleConfigEpochCollision). It can also collide with the target of another move that took the same
-epoch. Nothing prevents that, so `check` looks at who has won.
+A bump after the election does not help. Packets with the equal epoch are already waiting in the target's
+sockets, and the target resolves that collision by taking an epoch above all that it knows
+(clusterHandleConfigEpochCollision).
+
+The target can still collide with the target of a concurrent move. This cannot be prevented, so `check` fails
+the run if the target has taken its shard back.
 """
 
 from __future__ import annotations
@@ -25,9 +28,9 @@ from clusterboot.errors import NodeFailed, raise_problems
 from clusterboot.resize.moves.slot_owners import BUMP_EPOCH
 from clusterboot.resize.rebalance.undone_failovers import (
     Candidate,
-    is_undecided,
     lost_writes_problem,
     low_epoch_warning,
+    needs_another_check,
 )
 from clusterboot.wire.ask import PING, Asker, as_text, poll_while
 
@@ -56,7 +59,9 @@ class FrozenTargets:
         self._stop_watching()
         raise_problems(lost_writes_problem(candidate, views) for candidate in self._candidates.values())
         self._candidates = {
-            name: candidate for name, candidate in self._candidates.items() if is_undecided(candidate, views)
+            name: candidate
+            for name, candidate in self._candidates.items()
+            if needs_another_check(candidate, views)
         }
 
     def _stop_watching(self) -> None:
@@ -65,7 +70,7 @@ class FrozenTargets:
         self._watchers.clear()
 
     async def _protect_until_elected(self, replica: View, target: View) -> None:
-        """Raise the replica's epoch once in each outage of the target. Warn of an election without that."""
+        """Bump the replica's epoch once per outage of the target, and warn if it is elected unprotected."""
         is_protected = False
         # The run's own connection to a frozen target is busy with the request that waits there.
         with self._run.fleet.separate_connections() as fleet:
@@ -101,8 +106,8 @@ class FrozenTargets:
 async def _stays_silent(fleet: Asker, target: View) -> bool:
     """Return whether a target gives no answer for half its node timeout.
 
-    Within that time, all nodes ping each other, so the replicas hear of every epoch that the target can have
-    heard of. An election starts only after the whole node timeout.
+    All nodes ping each other within that time, so the replicas then know every epoch that the target knew.
+    An election starts only after the full node timeout.
     """
 
     async def is_unanswered() -> bool:

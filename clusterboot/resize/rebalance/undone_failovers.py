@@ -48,19 +48,23 @@ def lost_writes_problem(candidate: Candidate, views: Views) -> Problem | None:
     )
 
 
-def is_undecided(candidate: Candidate, views: Views) -> bool:
-    """Return whether the old primary could still take the shard from its replica.
+def needs_another_check(candidate: Candidate, views: Views) -> bool:
+    """Return whether the old primary may still take the shard back, or may have done so unnoticed.
 
-    It cannot once it has given up the shard's slots. It may stay a primary all the same, with slots that it
-    received just before it froze. The run then moves the shard's slots back to it, which loses nothing.
+    That is ruled out once it is a replica, or has lost its old slots to the replica. In the second case, it
+    is still a primary if it imported slots just before it froze. The run then moves the old slots back to it,
+    which restores both roles without losing a write.
     """
     replica = views.get(candidate.replica.name)
     primary = views.get(candidate.primary.name)
     if primary is None or primary.me.is_replica:
         return False
-    if replica is None or replica.me.is_replica:
+    if replica is None:
         return True
-    return bool(primary.me.slots & replica.me.slots)
+    old_slots = candidate.primary.me.slots
+    slots_taken_over = old_slots & replica.me.slots
+    slots_still_claimed = old_slots & primary.me.slots
+    return bool(slots_still_claimed) or not slots_taken_over
 
 
 def _has_won_election(before: View, after: View) -> bool:

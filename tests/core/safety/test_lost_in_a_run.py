@@ -17,7 +17,7 @@ from clusterboot.core.safety.unsaved_keys import (
     restarted_from_dump,
     stopped_early_warning,
 )
-from clusterboot.resize.rebalance.undone_failovers import Candidate, is_undecided, lost_writes_problem
+from clusterboot.resize.rebalance.undone_failovers import Candidate, lost_writes_problem, needs_another_check
 from tests.core.goal.live_clusters import running
 
 RESTARTED = {"run_id": "new"}
@@ -82,21 +82,27 @@ def keep_only_new_slots(world) -> None:
     world["p1"].slots, world["p2"].slots = world["p2"].slots.take(2)
 
 
+def lose_shard_but_stay_primary(world) -> None:
+    world["p1-1"].primary = None
+    world["p1-1"].slots, world["p2"].slots = world["p2"].slots.take(2)
+
+
 @pytest.mark.parametrize(
-    ("change", "undecided"),
+    ("change", "checked_again"),
     [
         (None, True),
         (lambda world: fail_over(world, old_knows=False), True),
+        (lose_shard_but_stay_primary, True),
         (fail_over, False),
         (keep_only_new_slots, False),
     ],
 )
-def test_a_failover_is_decided_once_the_old_primary_has_given_up_its_slots(change, undecided) -> None:
+def test_a_shard_is_checked_until_its_old_primary_has_lost_its_slots(change, checked_again) -> None:
     world = running(3, 1)
     candidate = Candidate(world.view("p1-1"), world.view("p1"), elected=True)
     if change:
         change(world)
-    assert is_undecided(candidate, world.views()) == undecided
+    assert needs_another_check(candidate, world.views()) == checked_again
 
 
 def test_only_slots_that_were_served_in_the_run_stop_it() -> None:

@@ -100,10 +100,14 @@ def test_a_target_that_comes_back_does_not_take_its_shard_back(start, server_kin
     nodes.until(lambda: [nodes.ok(index, "DBSIZE") for index in (0, 1)] == [22, 22], "both have all keys")
 
 
-def test_the_run_fails_if_the_target_has_taken_its_shard_back(start: Start, server_kind: str) -> None:
+@pytest.mark.parametrize("resumes_late", [False, True])
+def test_the_run_fails_if_the_target_has_taken_its_shard_back(start, server_kind, resumes_late) -> None:
     scene = FrozenTarget(start, server_kind)
     with scene.elected(replica_may_bump=False) as process:
         read_until(process, process.stderr, "epoch-not-raised")
+        if resumes_late:
+            # By then, the replica has imported the slot. So it stays a primary when it loses the shard.
+            read_until(process, process.stderr, "not answering: target")
         scene.nodes.servers.cont(scene.target)
         outcome = finish(process, 120)
     assert scene.nodes.ok(scene.target, "GET", "{a}new") is None
