@@ -27,13 +27,13 @@ def pool() -> Iterator[Pool]:
 @pytest.fixture
 def nodes(server_kind: str, pool: Pool, tmp_path: Path) -> Take:
     """Fresh nodes of each kind of server in turn: `nodes(6)`, once per test."""
-    return lambda count: pool.take(server_kind, count, tmp_path)
+    return lambda count: pool.take([server_kind], count, tmp_path)[0]
 
 
 @pytest.fixture
 def any_nodes(any_server: str, pool: Pool, tmp_path: Path) -> Take:
     """Fresh nodes of one kind, for behavior independent of the server: `any_nodes(6)`, once per test."""
-    return lambda count: pool.take(any_server, count, tmp_path)
+    return lambda count: pool.take([any_server], count, tmp_path)[0]
 
 
 @pytest.fixture

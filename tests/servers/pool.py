@@ -53,6 +53,7 @@ _FRESH = {
     "requirepass": "",
     "masterauth": "",
     "maxmemory": "0",
+    "min-replicas-to-write": "0",
     "slowlog-log-slower-than": "0",
     "slowlog-max-len": "100000",
     "cluster-slot-migration-log-max-len": "1000",  # since Valkey 9.0
@@ -278,7 +279,7 @@ class Pool:
     def __init__(self) -> None:
         self._stack = ExitStack()
         self._servers: dict[str, Servers] = {}
-        self._used: dict[str, int] = {}
+        self._last_used: list[str] = []
 
     def __enter__(self) -> Pool:
         return self
@@ -286,16 +287,23 @@ class Pool:
     def __exit__(self, *exc: object) -> None:
         self._stack.close()
 
-    def take(self, kind: str, count: int, folder: Path) -> Nodes:
-        """Return `count` fresh nodes. They are the same nodes that earlier tests used."""
-        servers = self._servers.get(kind)
-        if servers is not None and any(process.poll() is not None for process in servers.processes):
-            raise AssertionError(f"a server of the pool has died:\n{servers.log(0)[-2000:]}")
-        if servers is None:
-            servers = self._servers[kind] = self._stack.enter_context(Servers(kind, SIZE))
-        freshen(servers.addresses[: max(count, self._used.get(kind, 0))])
-        self._used[kind] = count
-        return Nodes(servers, count, folder)
+    def take(self, kinds: Sequence[str], count: int, folder: Path) -> list[Nodes]:
+        """Return `count` fresh nodes of each kind, once per test. Earlier tests used the same nodes."""
+        taken = [Nodes(self._running_servers(kind), count, folder) for kind in kinds]
+        addresses = [address for nodes in taken for address in nodes.addresses]
+        # The last test's nodes are reset too, whatever their kind. A replica among them would stay attached
+        # to its primary, even after that primary is reset.
+        freshen({*self._last_used, *addresses})
+        self._last_used = addresses
+        return taken
+
+    def _running_servers(self, kind: str) -> Servers:
+        if kind not in self._servers:
+            self._servers[kind] = self._stack.enter_context(Servers(kind, SIZE))
+        servers = self._servers[kind]
+        for index, process in enumerate(servers.processes):
+            assert process.poll() is None, f"a server of the pool has died:\n{servers.log(index)[-2000:]}"
+        return servers
 
 
 def freshen(addresses: Iterable[str]) -> None:

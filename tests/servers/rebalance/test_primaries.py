@@ -147,14 +147,11 @@ def test_what_forbids_the_change_is_found_before_a_replica_is_emptied(nodes):
     cluster = formed(nodes(6), 300, replicas=1)
     six, file = cluster.nodes, cluster.file(entries(cluster), primaries=6)
     six.configure({"min-replicas-to-write": "1"})
-    try:
-        six.reset_slowlog()
-        [refusal] = problems(cluster.rebalance(file, exit=3))
-        assert (refusal["code"], six.changes()) == ("writes-would-stop", {})
-        six.obey(file, refusal)
-        check(cluster, file, 6)
-    finally:
-        six.configure({"min-replicas-to-write": "0"})
+    six.reset_slowlog()
+    [refusal] = problems(cluster.rebalance(file, exit=3))
+    assert (refusal["code"], six.changes()) == ("writes-would-stop", {})
+    six.obey(file, refusal)
+    check(cluster, file, 6)
 
 
 @pytest.mark.about("clusterboot")

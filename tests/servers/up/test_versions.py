@@ -28,7 +28,7 @@ _ORDERS = (("redis70", "redis62"), ("redis70", "valkey91"), ("redis62", "redis70
 def test_nodes_of_two_versions_form_a_cluster_in_any_order(
     kinds: tuple[str, str], pool: Pool, tmp_path: Path
 ) -> None:
-    first, last = (pool.take(need(kind), 2, tmp_path) for kind in kinds)
+    first, last = pool.take([need(kind) for kind in kinds], 2, tmp_path)
     old, new = sorted((first, last), key=lambda nodes: parts(nodes.kind))
     file = first.file(nodes=[*first.addresses, *last.addresses], replicas=1)
     steps = run("up", file, "--dry-run", "-o", "json").json()["plan"]["steps"]
@@ -81,9 +81,9 @@ def one_of_each() -> Iterator[dict[str, Servers]]:
 @pytest.fixture(params=permutations(KINDS, 2), ids="-".join)
 def pair(request: pytest.FixtureRequest, one_of_each: dict[str, Servers], tmp_path: Path) -> list[Nodes]:
     """Two fresh nodes of different kinds."""
-    pair = [Nodes(one_of_each[kind], 1, tmp_path) for kind in request.param]
-    freshen([nodes.addresses[0] for nodes in pair])
-    return pair
+    # Reset the others too, because one of them may still be a replica of these.
+    freshen(servers.addresses[0] for servers in one_of_each.values())
+    return [Nodes(one_of_each[kind], 1, tmp_path) for kind in request.param]
 
 
 def _fails(outcome: Outcome, code: str) -> bool:

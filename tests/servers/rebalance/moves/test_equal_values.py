@@ -26,8 +26,7 @@ _WRITES = [
 
 @pytest.mark.parametrize("newer", ["redis810", "valkey91"])
 def test_only_a_value_that_differs_is_kept_as_a_conflict(newer, pool, tmp_path, state_folder):
-    source = pool.take(need("redis70"), 1, tmp_path)
-    target = pool.take(need(newer), 1, tmp_path)
+    source, target = pool.take([need("redis70"), need(newer)], 1, tmp_path)
 
     def topology(source_slots, target_slots):
         [first] = source.entries(slots=[source_slots])
