@@ -112,8 +112,8 @@ def raise_file_limit() -> None:
 def problem_after_writes(problem: Problem) -> Problem:
     """Adjust a problem's hint and exit status for a run that has already written to the target."""
     # Replace the usual hints, which end with "rerun the same command". A rerun would be refused, because the
-    # target now has keys.
-    if problem.cause in _HINTS_AFTER_WRITES:
+    # target now has keys. A problem with `server_steps` has advice of its own.
+    if problem.cause in _HINTS_AFTER_WRITES and not problem.server_steps:
         problem = problem.with_hint(_HINTS_AFTER_WRITES[problem.cause])
     # Do not exit with status 3 (refused), because that status promises that nothing was changed.
     if problem.exit is Exit.REFUSED:

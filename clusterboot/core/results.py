@@ -87,7 +87,8 @@ class PlannedMove(NamedTuple):
 
     `keys_by_slot` has the key count of each non-empty slot on the source. `why_copied` says why the slots
     cannot move atomically, and is empty if they can. `size` is the slots' approximate size in bytes, if it
-    was measured. `key_bytes` has the average size of a key by slot (see `CopyPace`).
+    was measured. `key_bytes` has the average size of a key by slot (see `CopyPace`). `warning` is set if a
+    known bug puts an atomic move at risk, and the slots cannot be copied.
     """
 
     step: MoveSlots
@@ -96,6 +97,7 @@ class PlannedMove(NamedTuple):
     why_copied: str = ""
     size: int | None = None
     key_bytes: Mapping[int, float] = {}
+    warning: Problem | None = None
 
     @property
     def keys(self) -> int:

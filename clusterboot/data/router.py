@@ -11,7 +11,7 @@ from functools import partial
 from typing import cast
 
 from clusterboot.base.slots import SLOT_COUNT, Slots, slots_of
-from clusterboot.core.nodes.views import Views
+from clusterboot.core.nodes.views import View, Views
 from clusterboot.core.observe.look import look_at
 from clusterboot.data.lasting_connection import LastingConnection
 from clusterboot.data.session import Session, run_all
@@ -92,6 +92,10 @@ class Router:
         self.owners = [""] * SLOT_COUNT  # "" until a slot's owner is known
         self.asked_nodes: set[str] = set()
         self._update_owners(views)
+
+    def view_of(self, name: str) -> View:
+        """Return the view of one of the `owners`."""
+        return self._views[name]
 
     def _update_owners(self, views: Views) -> None:
         self._views = self._views.with_views(views)

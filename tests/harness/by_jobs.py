@@ -34,6 +34,7 @@ async def move(fleet: Asker, source: View, target: View, slots: Slots, pace: Job
             pace or running.pace_for(source),
             nullcontext,
             AsyncMock(return_value=False),
+            lambda warning: None,
         )
     )
     with pytest.MonkeyPatch.context() as patch:

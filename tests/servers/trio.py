@@ -112,7 +112,7 @@ def give(nodes: Nodes, owner: int, slots: Sequence[int]) -> None:
         lists = [str(nodes.ok(index, "CLUSTER", "NODES")).splitlines() for index in range(nodes.count)]
         return len({frozenset(tuple(line.split()[0:7:6]) for line in lines) for lines in lists}) == 1
 
-    # Redis 7.0 may lose slots that it has just taken over (`_BUGGY_VERSIONS` in moves/claims), so assign them
+    # Redis 7.0 may lose slots that it has just taken over (`known_bugs.LOSES_NEW_SLOTS`), so assign them
     # again.
     nodes.until(give_again, "all know the owner")
     # If two nodes have the same epoch, one of them gets a new epoch and reclaims slots from the other.

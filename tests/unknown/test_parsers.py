@@ -22,7 +22,7 @@ from clusterboot.core.application.acl_list import parse_users
 from clusterboot.core.application.settings import persistence_of
 from clusterboot.core.control.lock import parse_clients
 from clusterboot.core.goal.standalone import Standalone, command_calls, conversion_report
-from clusterboot.core.keys import differences, node_keys
+from clusterboot.core.keys import differences, dumps, node_keys
 from clusterboot.core.keys.functions import parse_library
 from clusterboot.core.nodes import borrowed, parsing
 from clusterboot.core.nodes.memory import data_size
@@ -34,7 +34,6 @@ from clusterboot.core.up.replica_listing import _omits_any
 from clusterboot.data.compare.listings import listing_for
 from clusterboot.data.counts import expiring_keys
 from clusterboot.data.migrate import writes
-from clusterboot.data.restore import dumps
 from clusterboot.data.sources.rdb_files import rdb_files, read_verified
 from clusterboot.data.standalone import _replica_addresses
 from clusterboot.errors import ClusterbootError

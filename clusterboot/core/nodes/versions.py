@@ -17,6 +17,7 @@ from typing import Literal
 
 from clusterboot.base.command_lines import DOWN
 from clusterboot.base.wording import join_few, join_words, with_verb
+from clusterboot.core.nodes.known_bugs import BUS_EXTENSIONS
 from clusterboot.core.nodes.untested import is_untested
 from clusterboot.core.nodes.views import View, Views, group_pairs
 from clusterboot.errors import Kind, Lasting, Problem, not_ready, refusal, warning
@@ -57,9 +58,7 @@ _FALLS_BACK_SINCE = (9, 1)
 # The first versions with atomic slot migration. Valkey refuses it if a module does not declare support.
 _ATOMIC_SINCE = {"valkey": (9, 0), "redis": (8, 4)}
 _ATOMIC_MOVE_FLAG = "handle-atomic-slot-migration"
-# The Redis versions in these ranges add extensions to every bus message. Servers before 7.0 drop such
-# messages (redis/redis#13465).
-_SENDS_EXTENSIONS = (((7, 2, 0), (7, 2, 6)), ((7, 4, 0), (7, 4, 1)))
+# Older servers drop bus messages that have extensions.
 _READS_EXTENSIONS_SINCE = (7, 0)
 # Redis puts a cluster secret into its bus messages where Valkey expects the client address:
 # CLUSTERMSG_EXT_TYPE_INTERNALSECRET and CLUSTERMSG_EXT_TYPE_CLIENT_IPV4 are both 4.
@@ -160,8 +159,7 @@ def bus_incompatibility(reader: View, sender: View) -> str:
         return ""
     # The sender is Redis. The first branch is for a Redis reader, and the second for a Valkey reader.
     if reader.kind == "redis":
-        sends_extensions = any(first <= sender.version <= last for first, last in _SENDS_EXTENSIONS)
-        if sends_extensions and reader.version[:2] < _READS_EXTENSIONS_SINCE:
+        if BUS_EXTENSIONS.affects(sender) and reader.version[:2] < _READS_EXTENSIONS_SINCE:
             return "drops"
     elif sender.version[:2] >= _SENDS_SECRET_SINCE and reader.version[:2] >= _READS_CLIENT_ADDRESS_SINCE:
         return "redirects clients to wrong addresses because it misreads"

@@ -352,6 +352,11 @@ class View:
         return next((peer for peer in self.peers if peer.id == node_id), None)
 
 
+def view_of_version(kind: str, version: str) -> View:
+    """Return a view with only a server's version, for the functions that compare versions."""
+    return View(name="", ip="", peers=(), info={f"{kind.lower()}_version": version})
+
+
 class Views(dict[str, View]):
     """The views of several nodes by name, and what they show together.
 

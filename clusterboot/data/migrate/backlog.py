@@ -12,11 +12,11 @@ from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
 from clusterboot.base.slots import slot_of_bytes
+from clusterboot.core.keys.dumps import BIG_KEY_BYTES
 from clusterboot.data.migrate import writes
 from clusterboot.data.migrate.replay_budget import ReplayBudget
 from clusterboot.data.migrate.writes import CommandTable, Words
 from clusterboot.data.parts import parts_by_size
-from clusterboot.data.restore.dumps import BIG_KEY_BYTES
 
 # A key is huge if its dump has at least this size. The lower limit for a big key is `BIG_KEY_BYTES`.
 _HUGE_KEY_BYTES = 2**20

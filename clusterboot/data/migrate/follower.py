@@ -11,6 +11,7 @@ from typing import NamedTuple, cast
 from clusterboot.base.slots import slot_of_bytes, slots_of
 from clusterboot.base.wording import quoted_key
 from clusterboot.core.keys.differences import MISSING, NO_TTL
+from clusterboot.core.keys.dumps import is_string
 from clusterboot.core.keys.node_keys import batches
 from clusterboot.core.keys.rdb_types import may_have_inner_ttls
 from clusterboot.core.nodes.views import group_pairs, to_int
@@ -21,7 +22,6 @@ from clusterboot.data.migrate.feed import Feed
 from clusterboot.data.migrate.refusals import differing_problem, obstacle_problem
 from clusterboot.data.migrate.writes import read_count_commands
 from clusterboot.data.parts import parts_by_size
-from clusterboot.data.restore.dumps import is_string
 from clusterboot.data.restore.key_writer import KeyWriter
 from clusterboot.data.router import Form, Router
 from clusterboot.data.session import Session

@@ -29,6 +29,7 @@ from typing import NamedTuple
 
 from clusterboot.base.causes import Cause
 from clusterboot.base.wording import count_of, quoted_key
+from clusterboot.core.control.dump_checks import checking_dumps
 from clusterboot.core.control.grace import on_early_exit
 from clusterboot.core.goal.standalone import command_calls
 from clusterboot.core.nodes.memory import free_memory
@@ -178,6 +179,7 @@ class _Migration:
                 await self._discard.refuse_used_target()
             await cutover.begin()
             request.before_write()
+            await stack.enter_async_context(checking_dumps(session.fleet, checked.at_risk))
             try:
                 async with running_alongside(following.report_progress()):
                     async with running_alongside(cutover.watch()):

@@ -8,6 +8,7 @@ from itertools import count
 from clusterboot.base.command_lines import call_line
 from clusterboot.base.slots import slot_of
 from clusterboot.base.wording import join_words
+from clusterboot.core.keys import dumps
 from clusterboot.core.nodes.untested import is_untested
 from clusterboot.core.nodes.versions import (
     COMMON_FORMAT,
@@ -18,8 +19,7 @@ from clusterboot.core.nodes.versions import (
     readable_if_relaxed,
     server_title,
 )
-from clusterboot.core.nodes.views import View, Views
-from clusterboot.data.restore import dumps
+from clusterboot.core.nodes.views import View, Views, view_of_version
 from clusterboot.data.restore.encodings import loader_settings
 from clusterboot.data.restore.target_checks import receivers
 from clusterboot.data.shards import slot_owners
@@ -116,7 +116,7 @@ def choose_loader(
         if obstacle:
             reasons.append(obstacle)
             continue
-        local = _view_of(binary)
+        local = view_of_version(binary.kind, binary.version)
         settings = loader_settings(encodings, local)
         if all(may_load_file(file.format, local) for file in files):
             return Loader(binary, settings)
@@ -133,7 +133,7 @@ def choose_loader(
 
 def loader_obstacle(binary: Binary, formats: Mapping[str, RdbFormat], views: Views) -> str | None:
     """Return why a local server cannot carry files to the target, or None. `formats` is keyed by file."""
-    local = _view_of(binary)
+    local = view_of_version(binary.kind, binary.version)
     local_format = rdb_format_of(local)
     for path, written in formats.items():
         if not may_load_file(written, local) and not readable_if_relaxed(written, local):
@@ -146,8 +146,3 @@ def loader_obstacle(binary: Binary, formats: Mapping[str, RdbFormat], views: Vie
     if unable:
         return f"the local {binary.title} writes a format that {server_title(unable[0])} cannot read"
     return None
-
-
-def _view_of(binary: Binary) -> View:
-    """Return a view with only the binary's version, for the functions that compare versions."""
-    return View(name="", ip="", peers=(), info={f"{binary.kind.lower()}_version": binary.version})

@@ -8,12 +8,13 @@ from math import ceil
 
 from clusterboot.base.command_lines import config_set_lines
 from clusterboot.base.wording import join_words, megabytes, quoted_key
+from clusterboot.core.keys import dumps
 from clusterboot.core.keys.big_keys import MAX_SECONDS_PER_BYTE, current_timeout, measure_key
 from clusterboot.core.keys.rdb_types import LAST_COMMON_TYPE, redis_only_kind
 from clusterboot.core.nodes.untested import is_untested
 from clusterboot.core.nodes.versions import missing_modules, rdb_format_of
 from clusterboot.core.nodes.views import View, Views
-from clusterboot.data.restore import dumps, module_data, target_checks
+from clusterboot.data.restore import module_data, target_checks
 from clusterboot.data.restore.formats import non_readers
 from clusterboot.data.restore.target_checks import SizeLimits
 from clusterboot.data.session import Session

@@ -9,10 +9,15 @@ from itertools import repeat
 from operator import add
 
 from clusterboot.base.causes import Cause
-from clusterboot.base.wording import quoted_key
-from clusterboot.core.nodes.views import Views
+from clusterboot.core.keys.dumps import BIG_KEY_BYTES, FOOTER_BYTES, common_footer
+from clusterboot.core.keys.rejected_values import (
+    is_rejected_value,
+    rejected_key_problem,
+    repair_step,
+    with_database,
+)
+from clusterboot.core.nodes.views import View, Views
 from clusterboot.data.restore.clocks import Clocks, compare_clocks
-from clusterboot.data.restore.dumps import BIG_KEY_BYTES, FOOTER_BYTES, common_footer
 from clusterboot.data.restore.inventory import Inventory
 from clusterboot.data.restore.memory_guard import MemoryGuard
 from clusterboot.data.results import OnExisting
@@ -145,7 +150,7 @@ class KeyWriter:
         """Write values that `reader` has already read, whether or not their keys exist."""
 
         async def send(part: Values) -> None:
-            await self._restore(reader.origin, target, part, b"REPLACE")
+            await self._restore(reader, target, part, b"REPLACE")
 
         await self._check_and_send(reader, target, values, send)
 
@@ -179,7 +184,7 @@ class KeyWriter:
 
     async def _write_part(self, batch: Batch, target: Router) -> None:
         async def send(part: Values) -> None:
-            await self._restore_by_policy(batch.origin, target, part)
+            await self._restore_by_policy(batch.reader, target, part)
 
         source_values = await batch.values()
         sent, clocks = await self._check_and_send(batch.reader, target, source_values, send)
@@ -202,21 +207,21 @@ class KeyWriter:
             self._clocks_by_origin[name] = await compare_clocks(self._session.fleet, self.views, origin)
         return self._clocks_by_origin[name]
 
-    async def _restore_by_policy(self, origin: Origin, target: Router, values: Values) -> None:
+    async def _restore_by_policy(self, reader: KeyReader, target: Router, values: Values) -> None:
         # Try without REPLACE first, in order to count the keys that already exist.
-        existing = await self._restore(origin, target, values)
+        existing = await self._restore(reader, target, values)
         if self._policy == "replace":
-            await self._restore(origin, target, existing, b"REPLACE")
+            await self._restore(reader, target, existing, b"REPLACE")
             self.replaced += len(existing.keys)
         else:
             self._kept_after_busykey += len(existing.keys)
 
-    async def _restore(self, origin: Origin, target: Router, values: Values, *options: bytes) -> Values:
+    async def _restore(self, reader: KeyReader, target: Router, values: Values, *options: bytes) -> Values:
         """Send RESTORE for each value, count the written keys, and return the values that got BUSYKEY.
 
         BUSYKEY means that the key already exists. Any other error raises NodeFailed.
         """
-        foreign = self._inventory.checks.is_foreign(origin)
+        foreign = self._inventory.checks.is_foreign(reader.origin)
         commands = _restore_commands(values, *options, foreign=foreign)
         replies = await target.ask("RESTORE", values.slots, commands)
         self.receivers |= target.asked_nodes
@@ -229,13 +234,14 @@ class KeyWriter:
         self.size += sum(map(len, written.dumps))
         exists = [isinstance(reply, Rejected) and reply.startswith("BUSYKEY") for reply in replies]
         problems = {}  # by node; only a node's first problem is kept
-        for key, slot, reply, key_exists in zip(values.keys, values.slots, replies, exists, strict=True):
+        rows = zip(values.keys, values.slots, values.dumps, replies, exists, strict=True)
+        for key, slot, dump, reply, key_exists in rows:
             if key_exists or reply == b"OK":
                 continue
             node = target.owners[slot]
             if node not in problems:
                 error = reply if isinstance(reply, Rejected) else _NOT_OK
-                problems[node] = _rejected_key_problem(key, error, node)
+                problems[node] = _restore_problem(key, dump, error, target.view_of(node), reader)
         if problems:
             raise NodeFailed(*problems.values())
         return values.only(exists)
@@ -254,8 +260,18 @@ def _with_target_times(origin: Origin, target: Router, values: Values, clocks: C
     return values.only([at == -1 or at > local_time + skew for at, skew in pairs])
 
 
-def _rejected_key_problem(key: bytes, reply: Rejected, node: str) -> Problem:
-    # Name the key only for a plain refusal. The other errors have nothing to do with the key.
-    if explain_reply(reply, node).cause is Cause.REFUSED:
-        reply = Rejected(reply, user=reply.user, command=f"RESTORE of the key {quoted_key(key)}")
-    return explain_reply(reply, node)
+def _restore_problem(key: bytes, dump: bytes, reply: Rejected, node: View, reader: KeyReader) -> Problem:
+    """Return the problem for a failed RESTORE of a value that came from `reader`."""
+    problem = explain_reply(reply, node.name)
+    if problem.cause is not Cause.REFUSED:
+        return problem  # the error has nothing to do with the key
+    problem = rejected_key_problem(key, reply, node.name)
+    if not is_rejected_value(reply):
+        return problem
+    origin = reader.origin
+    server = origin.view.name if origin.live else f"a server started with a copy of {origin.source}"
+    step = repair_step(key, dump, with_database(server, reader.database), origin.writer, node)
+    if not origin.live:
+        # The next run then skips the file's value, because RESTORE first checks whether the key exists.
+        step += ". Restore this key from there with --match"
+    return problem.with_hint(server_steps=step)

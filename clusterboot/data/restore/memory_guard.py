@@ -13,11 +13,11 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import replace
 
 from clusterboot.base.wording import megabytes, quoted_key
+from clusterboot.core.keys import dumps
 from clusterboot.core.nodes.memory import free_memory, memory_and_limit, write_margin
 from clusterboot.core.nodes.parsing import parse_info
 from clusterboot.core.nodes.views import Views
 from clusterboot.data.counts import increase
-from clusterboot.data.restore import dumps
 from clusterboot.data.router import Router
 from clusterboot.data.sources.batches import Values
 from clusterboot.errors import Kind, NodeFailed, Problem, node_problem

@@ -9,7 +9,8 @@
     save     the nodes that have received keys, because users delete the source afterward
 
 The target receives only ordinary client commands and BGSAVE, and a live source is only read. So a killed
-run leaves nothing behind but keys, which the next run can skip.
+run leaves nothing behind but keys, which the next run can skip, and perhaps one harmless setting (see
+`core/control/dump_checks`).
 """
 
 from __future__ import annotations
@@ -20,8 +21,10 @@ from contextlib import AsyncExitStack
 from typing import NamedTuple
 
 from clusterboot.base.wording import count_of
+from clusterboot.core.control.dump_checks import checking_dumps
 from clusterboot.core.control.grace import on_early_exit
 from clusterboot.core.control.on_disk import Saver, failed_save_refusals
+from clusterboot.core.nodes.known_bugs import store_elements_differently
 from clusterboot.core.nodes.views import Views
 from clusterboot.core.safety.unsaved_keys import stopped_early_warning
 from clusterboot.data.counts import count_flushes
@@ -41,7 +44,7 @@ from clusterboot.data.sources.batches import Origin
 from clusterboot.data.sources.live_session import LiveSession
 from clusterboot.data.sources.live_source import live_source
 from clusterboot.data.sources.local_memory import local_memory_refusal
-from clusterboot.data.sources.rdb_files import RdbFile, verify_checksum, with_partial_hint
+from clusterboot.data.sources.rdb_files import RdbFile, verify_checksum, with_partial_hint, writer_of
 from clusterboot.data.sources.rdb_server import rdb_servers
 from clusterboot.data.sources.source import FileSource, Source, empty_slot_warnings
 from clusterboot.errors import ClusterbootError, Problem, Refused, raise_problems
@@ -76,13 +79,15 @@ class RestoreRequest(NamedTuple):
 class Checked(NamedTuple):
     """What the checks have found.
 
-    `views` shows the target. `functions` has the FUNCTION LOAD commands for each primary.
+    `views` shows the target. `functions` has the FUNCTION LOAD commands for each primary. `at_risk` names the
+    primaries that must check dumps, because a value from one of the sources could crash them.
     """
 
     views: Views
     sources: Sequence[Source]
     inventory: Inventory
     functions: Mapping[str, list[Command]]
+    at_risk: Sequence[str]
 
 
 async def restore(session: Session, request: RestoreRequest) -> RestoreResult:
@@ -163,7 +168,8 @@ class Restore:
                 flushes = await count_flushes(session.fleet, checked.views.primaries)
                 if self._request.before_write:
                     self._request.before_write()
-                writer = await self.copy(checked)
+                async with checking_dumps(session.fleet, checked.at_risk):
+                    writer = await self.copy(checked)
                 session.warn(empty_slot_warnings(checked.sources))
             holders = await confirm_keys(session, writer, flushes)
             await save_target(session, holders)
@@ -194,7 +200,13 @@ class Restore:
         raise_problems(inventory.memory_refusals(views))
         functions = await plan_libraries(session, views, inventory.libraries, self._request.existing)
         self._set_plan(inventory, views, functions)
-        return Checked(views=views, sources=sources, inventory=inventory, functions=functions)
+        writers = [origin.view for origin in origins] + [writer_of(file) for file in self._request.files]
+        at_risk = [
+            owner.name
+            for owner in slot_owners(views)
+            if any(store_elements_differently(writer, owner) for writer in writers)
+        ]
+        return Checked(views, sources, inventory, functions, at_risk)
 
     async def copy(self, checked: Checked, big_keys: dict[bytes, int] | None = None) -> KeyWriter:
         """Write the functions and the keys. For `big_keys`, see `KeyWriter`."""

@@ -76,7 +76,7 @@ class Origin(NamedTuple):
 
     `rewording_errors` is a context manager that rewords errors to name the source. `clock_offset` is how many
     seconds the server's clock is ahead of this machine's. `live` is false for a local server that has loaded
-    an RDB file.
+    an RDB file, and `file_writer` then has the version that wrote the file.
     """
 
     source: str
@@ -86,6 +86,12 @@ class Origin(NamedTuple):
     rewording_errors: Callable[[], AbstractContextManager[None]] = nullcontext
     clock_offset: float = 0.0
     live: bool = False
+    file_writer: View | None = None
+
+    @property
+    def writer(self) -> View:
+        """The server that has encoded the values. Loading and dumping a value keeps most of its bytes."""
+        return self.file_writer or self.view
 
     @property
     def average_size(self) -> int:

@@ -21,6 +21,7 @@ from clusterboot.base.manifest import MANIFEST_FILE, Shard
 from clusterboot.base.slots import ALL_SLOTS, Slots, union
 from clusterboot.base.wording import count_of, os_error_text
 from clusterboot.core.nodes.untested import is_untested_format
+from clusterboot.core.nodes.views import View, view_of_version
 from clusterboot.data.sources import file_formats
 from clusterboot.data.sources.rdb_end import TAIL_BYTES, EndSearch, Sequel, has_ending
 from clusterboot.errors import Problem, Refused, UsageError, raise_problems, refusal
@@ -33,6 +34,8 @@ _USED_MEMORY = re.compile(
     rb"|[\x01-\x14](\d+))",  # or a length, and then the digits
     re.DOTALL,
 )
+# A field in a file's head. The version follows a byte with its length.
+_WRITER = re.compile(rb"(redis|valkey)-ver.([\d.]+)", re.DOTALL)
 RECOPY_HINT = "copy the backup here again, or use another backup"
 
 
@@ -306,6 +309,13 @@ def memory_when_saved(file: RdbFile) -> int | None:
         return None
     int32, digits = field.groups()
     return int.from_bytes(int32, "little") if int32 else int(digits)
+
+
+def writer_of(file: RdbFile) -> View:
+    """Return a view with the version of the server that wrote a file. It is 0.0.0 if the file has none."""
+    field = _WRITER.search(file.head)
+    kind, version = field.groups() if field else (b"redis", b"")
+    return view_of_version(kind.decode(), version.decode())
 
 
 def damage_refusal(path: Path, reason: str) -> Problem:

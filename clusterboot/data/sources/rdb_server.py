@@ -21,6 +21,7 @@ from clusterboot.core.nodes.parsing import parse_fields, parse_info
 from clusterboot.core.nodes.untested import is_untested_format
 from clusterboot.core.nodes.views import View, to_int
 from clusterboot.data.session import run_all
+from clusterboot.data.sources.load_errors import load_refusal
 from clusterboot.data.sources.local_memory import spare_memory
 from clusterboot.data.sources.rdb_files import RdbFile, damage_refusal, memory_when_saved, read_verified
 from clusterboot.errors import ClusterbootError, Exit, NodeFailed, Problem, Refused, UsageError, refusal
@@ -56,7 +57,7 @@ _EXIT_SECONDS = 1.0
 _LOG_KEY_COUNTS = re.compile(r"(?:keys loaded|keys expired|keys skipped|expired hashes): (\d+)")
 _LOG_LOADED = "DB loaded from disk"
 _LOG_DAMAGE = re.compile(
-    r"(?i)short read|checksum|CRC error|corrupt|RDB (reading|error)|unknown RDB|signature"
+    r"(?i)short read|checksum|CRC error|corrupt|RDB (reading|error)|unknown RDB|signature|lpValidateNext"
 )
 _LOG_FOREIGN_TYPE = re.compile(r"(?i)foreign type|unknown (RDB encoding )?type")
 _LOG_NO_MODULE = re.compile(r"(?i)The RDB file contains .*module.*")
@@ -254,8 +255,7 @@ class RdbServer:
         damage_lines = [line for line in log.splitlines() if _LOG_DAMAGE.search(line)]
         exited_while_loading = self.loaded is None
         if damage_lines and exited_while_loading:
-            reason = f'{self._binary.title} reports "{last_lines(damage_lines[0])}"'
-            return Refused(damage_refusal(path, reason))
+            return Refused(load_refusal(self._file, self._binary, last_lines(damage_lines[0]), log))
         if status < 0:
             reason = f"it was killed by signal {-status}"
             hint = "this machine may be out of memory; free some, or run the command on another machine"

@@ -11,7 +11,7 @@ from clusterboot.data.counts import is_wide_gap
 from clusterboot.data.session import Session
 from clusterboot.data.sources.batches import Batch, BatchHandler, Origin, Scan
 from clusterboot.data.sources.file_formats import aof_warnings
-from clusterboot.data.sources.rdb_files import RdbFile
+from clusterboot.data.sources.rdb_files import RdbFile, writer_of
 from clusterboot.data.sources.rdb_server import LoadedFile, RdbServers
 from clusterboot.errors import Problem, warning
 
@@ -61,7 +61,8 @@ class FileSource:
         """Return the local server, with the file loaded."""
         loaded = await self.load()
         self._session.warn(_incomplete_file_warnings(self.file, loaded.keys))
-        return [Origin(source=self.name, fleet=loaded.fleet, view=loaded.view, slots=self.file.slots)]
+        writer = writer_of(self.file)
+        return [Origin(self.name, loaded.fleet, loaded.view, slots=self.file.slots, file_writer=writer)]
 
     async def for_each_batch(self, handle: BatchHandler, max_keys: int) -> KeyTotals:
         """Call `handle` for each batch of keys in the file's slots."""

@@ -22,7 +22,7 @@ from clusterboot.core.nodes.parsing import parse_fields
 from clusterboot.core.nodes.views import View, Views, to_int
 from clusterboot.core.observe.running_jobs import Job, running_jobs
 from clusterboot.core.results import PlannedMove
-from clusterboot.errors import NodeFailed, raise_problems
+from clusterboot.errors import NodeFailed, Problem, raise_problems
 from clusterboot.resize.moves.conflicting_values import ConflictingValues
 from clusterboot.resize.moves.copy_pace import CopyPace
 from clusterboot.resize.moves.copying import CopyMover, ReportProgress
@@ -30,6 +30,7 @@ from clusterboot.resize.moves.job import JobPace, Window
 from clusterboot.resize.moves.job_kinds import job_window
 from clusterboot.resize.moves.key_sender import WindowState
 from clusterboot.resize.moves.measure import job_login_problem, measure_copy
+from clusterboot.resize.moves.risks import read_risk, risk_warning
 from clusterboot.resize.moves.successors import Successors
 from clusterboot.resize.moves.valkey_jobs import max_ranges
 from clusterboot.wire.ask import INFO_PERSISTENCE, Asker, now, poll_while
@@ -78,6 +79,7 @@ class JobMover:
     pace: JobPace
     reserve_target: Callable[[], AbstractAsyncContextManager[None]]
     awaits_former_primary: Callable[[View], Awaitable[bool]]
+    warn: Callable[[Problem], None]
     # Jobs leave no slots to reopen. If a job's source or target dies, the other node cleans up.
     opens_slots: ClassVar = False
 
@@ -86,7 +88,8 @@ class JobMover:
 
         This waits while the source is saving its data, and updates `pace` with how long the move took. If the
         job fails three times, the slots are copied instead. If the job is starved, the slots are copied if
-        they have few keys, and are split between two jobs if they have many (see `_MAX_COPIED_KEYS`).
+        they have few keys, and are split between two jobs if they have many (see `_MAX_COPIED_KEYS`). They
+        are also copied, if possible, when a known bug puts a job at risk.
 
         Raises Refused if slots are open (an operator is moving some by hand) or belong to another job. Raises
         NodeFailed if a node rejects the job or does not answer. Also raises NodeFailed if the job fails and
@@ -97,7 +100,16 @@ class JobMover:
         if source.kind == "valkey" and await self.awaits_former_primary(source):
             await self._copy_after_failover(source, target, slots, state)
             return
-        keyspace_before = await read_keyspace(self.fleet, target)
+        # The plan has looked for risks too, but a move can take hours, and clients keep writing.
+        risk, keyspace_before = await asyncio.gather(
+            read_risk(self.fleet, source, target), read_keyspace(self.fleet, target)
+        )
+        if risk:
+            sizes = await measure_copy(self.fleet, source, target, slots)
+            if not sizes.refusals:
+                await self._copy(source, target, slots, state, sizes)
+                return
+            self.warn(risk_warning(source, risk, sizes.refusals[0]))
 
         async def count_arrived() -> int:
             if target.kind == "valkey":
@@ -160,8 +172,7 @@ class JobMover:
         if should_copy:
             sizes = await measure_copy(self.fleet, source, target, slots)
             if not sizes.refusals:
-                copy_pace = CopyPace(sizes.key_bytes, key_counts)
-                await self._copy(source, target, slots, state, copy_pace)
+                await self._copy(source, target, slots, state, sizes)
                 return
         # The slots are not copied, so splitting them is the only option left.
         if not could_split_help:
@@ -204,14 +215,14 @@ class JobMover:
         sizes = await measure_copy(self.fleet, source, target, slots)
         if sizes.refusals:
             raise NodeFailed(*sizes.refusals)  # the run waits for the former primary, and plans again
-        key_counts = await count_keys(self.fleet, source, slots)
-        copy_pace = CopyPace(sizes.key_bytes, key_counts)
-        await self._copy(source, target, slots, state, copy_pace)
+        await self._copy(source, target, slots, state, sizes)
 
     async def _copy(
-        self, source: View, target: View, slots: Slots, state: WindowState, pace: CopyPace
+        self, source: View, target: View, slots: Slots, state: WindowState, sizes: KeySizes
     ) -> None:
-        """Copy slots that no job can move."""
+        """Copy slots that no job can move safely."""
+        key_counts = await count_keys(self.fleet, source, slots)
+        pace = CopyPace(sizes.key_bytes, key_counts)
         state.resumable = False  # copying opens slots, which have to be closed before the next job can start
         remaining = slots
         while remaining:

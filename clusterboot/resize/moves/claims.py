@@ -3,7 +3,7 @@
 An affected node sets an internal flag on a slot when the slot's owner briefly stops claiming it, for example
 after an earlier move. The flag stays when the slot changes owners. Suppose that the affected node later
 receives that slot, and then hears from the old owner. The affected node then gives up the slot and deletes
-the slot's keys, and no node serves the slot (fixed in redis/redis#12564).
+the slot's keys, and no node serves the slot (LOSES_NEW_SLOTS in `core/nodes/known_bugs`).
 
 No command shows these flags. But an affected node clears them when a peer claims a slot and the affected node
 lists a different owner for that slot. So the workaround makes the target list one of the source's slots under
@@ -19,13 +19,11 @@ from math import inf
 from clusterboot.base.addresses import is_ip_address
 from clusterboot.base.slots import Slots
 from clusterboot.core.control.replica_wait import node_changed_error
-from clusterboot.core.nodes.views import Version, View, Views
+from clusterboot.core.nodes.views import View, Views
 from clusterboot.errors import NodeFailed
 from clusterboot.resize.moves.slot_owners import GOSSIP_SECONDS, read_peers, send_setslot
 from clusterboot.wire.ask import Asker, now, poll_while
 
-# The first and last version of each affected range.
-_BUGGY_VERSIONS = ((Version(7, 0, 13), Version(7, 0, 15)), (Version(7, 2, 0), Version(7, 2, 3)))
 # Seconds to wait before a node is asked to send its slot claims again.
 _RESEND_SECONDS = 0.2
 # Seconds between polls that check whether the claims have arrived.
@@ -33,13 +31,6 @@ _POLL_SECONDS = 0.02
 
 KeepIdle = Callable[[str], AbstractAsyncContextManager[None]]
 """Keeps a node from importing or exporting slots within the block."""
-
-
-def may_lose_slots(target: View) -> bool:
-    """Return whether a node's version has the bug."""
-    return target.kind == "redis" and any(
-        oldest <= target.version <= newest for oldest, newest in _BUGGY_VERSIONS
-    )
 
 
 async def clear_stale_flags(

@@ -5,6 +5,7 @@ See migrateCommand in cluster.c.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -21,6 +22,12 @@ from clusterboot.core.keys.node_keys import (
     in_database,
     unwatch_on_exit,
 )
+from clusterboot.core.keys.rejected_values import (
+    is_rejected_value,
+    rejected_key_problem,
+    repair_step,
+    with_database,
+)
 from clusterboot.core.nodes.ports import dialed_port
 from clusterboot.core.nodes.versions import bus_incompatibility
 from clusterboot.core.nodes.views import View, to_int
@@ -28,6 +35,7 @@ from clusterboot.errors import NodeFailed, Problem, Refused, node_problem
 from clusterboot.resize.moves.conflicting_values import ConflictingValues
 from clusterboot.resize.moves.copy_pace import CopyPace
 from clusterboot.wire.ask import PING, Asker, Pacing, now
+from clusterboot.wire.raw import RawReply, encode_command
 from clusterboot.wire.replies import (
     Command,
     Login,
@@ -36,6 +44,7 @@ from clusterboot.wire.replies import (
     explain_reply,
     parse_config,
 )
+from clusterboot.wire.resp import KEEP_BYTES
 
 # Max attempts for a key that times out.
 _MAX_ATTEMPTS = 5
@@ -48,6 +57,8 @@ _SAFETY_FACTOR = 4
 _TARGET_ERROR_PREFIX = "ERR Target instance replied with error: "
 # Seconds to wait for the source's reply, on top of the time that its MIGRATEs may take to time out.
 _REPLY_MARGIN_SECONDS = 5.0
+# The bytes of memory that reading a rejected value may take.
+_DUMP_MEMORY = 2**29
 
 BeforeMove = Callable[[View, View], None]
 """Is called with the source and the target just before keys go from one primary to another."""
@@ -69,8 +80,8 @@ class WindowState:
     - `unanswered`: the copies that no later MIGRATE has confirmed. It is a dict only to keep their order.
     - `keys`: the number of keys moved.
     - `expected_keys`: the number of keys in the window before its job started.
-    - `stuck`: slots that have to stay open. Such a slot has a key that is too big, or a key with two values
-      of which neither can be removed.
+    - `stuck`: slots that have to stay open. Such a slot has a key that is too big, a value that the target
+      cannot load, or a key with two values of which neither can be removed.
     - `resumable`: whether the window can continue after its source or target has died.
     """
 
@@ -272,6 +283,9 @@ class KeySender:
                 return
             is_last_attempt = attempt == _MAX_ATTEMPTS - 1
             self._record_or_raise(reply, database, [key], is_last_attempt=is_last_attempt)
+            if is_rejected_value(reply):
+                self.state.stuck[slot_of(key)] = await self._rejected_value_problem(reply, database, key)
+                return
             # Only two failures get this far: no answer, or BUSYKEY (the target already has the key).
             if _is_unanswered(reply):
                 waited = now() - start
@@ -285,6 +299,21 @@ class KeySender:
                 except Refused as refused:
                     self.state.stuck[slot_of(key)] = refused.problems[0]
                     return
+
+    async def _rejected_value_problem(self, reply: Rejected, database: int, key: str) -> Problem:
+        """Return the problem for a value that the target cannot load. The source still has the key."""
+        name = key.encode(errors=KEEP_BYTES)
+        dump: RawReply = None
+        with suppress(NodeFailed, TimeoutError):  # the dump only improves the advice
+            async with asyncio.timeout(self._reply_timeout), self.fleet.raw(self.source.name) as connection:
+                await connection.select(database)
+                command = encode_command(b"DUMP", name)
+                [dump] = await connection.ask("DUMP", command, count=1, free_memory=lambda: _DUMP_MEMORY)
+        place = with_database(self.source.name, database)
+        step = repair_step(name, dump if isinstance(dump, bytes) else b"", place, self.source, self.target)
+        answer = Rejected(reply.removeprefix(_TARGET_ERROR_PREFIX))
+        problem = rejected_key_problem(name, answer, self.target.name)
+        return problem.with_hint("rerun the same command to resume", server_steps=step)
 
     async def _give_up_if_too_big(self, database: int, key: str, waited: float) -> bool:
         """Return whether a key is too big to retry. If so, add the key's slot to `stuck`.
@@ -341,7 +370,7 @@ class KeySender:
         """Record the outcome of a failed MIGRATE. Raises NodeFailed unless the keys can be retried.
 
         After IOERR, the target may have the keys. The source still has every key that the target did not
-        confirm.
+        confirm. A rejected value is retried, because a MIGRATE of several keys does not say which one it was.
         """
         if _is_unanswered(reply):
             for key in keys:
@@ -349,7 +378,7 @@ class KeySender:
                 if slot_of(key) not in self.state.prefilled:
                     self.state.replaceable.add((database, key))
                 self.state.unanswered[database, key] = None
-        can_retry = "BUSYKEY" in reply or _is_unanswered(reply)
+        can_retry = "BUSYKEY" in reply or _is_unanswered(reply) or is_rejected_value(reply)
         if is_last_attempt or not can_retry:
             raise NodeFailed(self._migrate_problem(reply))
 

@@ -24,6 +24,7 @@ from clusterboot.core.plan.steps import MoveSlots
 from clusterboot.core.results import PlannedMove
 from clusterboot.core.safety.preflight import databases_needed, describe_databases, missing_databases
 from clusterboot.errors import NodeFailed, Problem, error_from, node_problem, refusal
+from clusterboot.resize.moves.risks import read_risk, risk_warning
 from clusterboot.resize.moves.target_memory import memory_refusals
 from clusterboot.wire.ask import Asker
 from clusterboot.wire.node_commands import acl_probes
@@ -148,7 +149,23 @@ async def measure_moves(
     if problems or denied:
         raise error_from((*problems, *denied))
     # `key_bytes` is indexed by slot, so all moves can share it.
-    return tuple(move._replace(key_bytes=key_bytes) for move in moves)
+    moves = [move._replace(key_bytes=key_bytes) for move in moves]
+    return tuple([await _avoid_known_bugs(fleet, move, views) for move in moves])
+
+
+async def _avoid_known_bugs(fleet: Asker, move: PlannedMove, views: Views) -> PlannedMove:
+    """Return the move as a copy if a known bug puts it at risk, or with a warning if copying is refused."""
+    if move.method == "copy":
+        return move
+    source = views.primary_of(views[move.step.node])
+    target = views[move.step.peer]
+    risk = await read_risk(fleet, source, target, views.values())
+    if not risk:
+        return move
+    sizes = await measure_copy(fleet, source, target, move.step.slots)
+    if sizes.refusals:
+        return move._replace(warning=risk_warning(source, risk, sizes.refusals[0]))
+    return move._replace(method="copy", why_copied=risk, key_bytes=sizes.key_bytes)
 
 
 def _outgoing_slots(steps: Sequence[MoveSlots], source: str) -> Slots:
@@ -219,7 +236,7 @@ async def _missing_command_reason(fleet: Asker, source: View, target: View) -> s
 async def measure_copy(fleet: Asker, source: View, target: View, slots: Slots) -> KeySizes:
     """Return the key sizes of `slots`, and any reasons not to copy these slots.
 
-    This is for slots that no job can move. Raises NodeFailed.
+    This is for slots that no job can move safely. Raises NodeFailed.
     """
     if problem := move_version_refusal(source, target, "copy"):
         return KeySizes(refusals=[problem])
@@ -229,7 +246,12 @@ async def measure_copy(fleet: Asker, source: View, target: View, slots: Slots) -
     problems = await module_refusals(fleet, source, target, slots)
     node_timeout = min(source.node_timeout, target.node_timeout)
     keys = await count_keys(fleet, source, slots)
-    sizes = await measure_keys(fleet, source, slots, keys, node_timeout)
+    try:
+        sizes = await measure_keys(fleet, source, slots, keys, node_timeout)
+    except NodeFailed as failed:
+        if failed.problems[0].cause not in Cause.FORBIDDEN:
+            raise
+        return KeySizes(refusals=failed.problems)
     return KeySizes(key_bytes=sizes.key_bytes, refusals=[*problems, *sizes.refusals])
 
 

@@ -19,13 +19,15 @@ from functools import partial
 
 from clusterboot.base.causes import Cause
 from clusterboot.base.slots import Slots, union
+from clusterboot.core.control.dump_checks import checking_dumps
+from clusterboot.core.nodes.known_bugs import LOSES_NEW_SLOTS, store_elements_differently
 from clusterboot.core.nodes.views import View, Views, group_pairs
 from clusterboot.core.plan.steps import MoveSlots
 from clusterboot.core.results import MoveReport, PlannedMove, RecordAddedKeys, SaveValue
 from clusterboot.errors import ClusterbootError, Exit, Kind, NodeFailed, Problem, raise_problems
 from clusterboot.events import MoveProgress, Note, Reporter, StepDone, Warned
 from clusterboot.resize.moves.atomic import JobMover
-from clusterboot.resize.moves.claims import clear_stale_flags, may_lose_slots
+from clusterboot.resize.moves.claims import clear_stale_flags
 from clusterboot.resize.moves.conflicting_values import ConflictingValues
 from clusterboot.resize.moves.copy_pace import CopyPace, first_window
 from clusterboot.resize.moves.copying import CopyMover
@@ -106,8 +108,11 @@ class Mover:
         self._total_slots = len(self._moved) + sum(len(move.step.slots) for move in moves)
         self._total_keys = self.keys + sum(move.keys for move in moves)
         by_source = group_pairs((move.step.node, move) for move in moves)
+        pairs = [(views[move.step.node], views[move.step.peer]) for move in moves]
+        at_risk = [target.name for source, target in pairs if store_elements_differently(source, target)]
         try:
-            await self._run_sources(by_source.values())
+            async with checking_dumps(self._fleet, at_risk):
+                await self._run_sources(by_source.values())
         except (NodeFailed, asyncio.CancelledError):
             self.count_arrived(await self._members.read_own_slots())
             self._report_moved()
@@ -194,6 +199,7 @@ class Mover:
             pace=job_pace,
             reserve_target=partial(self._schedule.reserve_target, move.step.peer),
             awaits_former_primary=self._members.awaits_former_primary,
+            warn=self.warn,
         )
 
     async def _run_move(self, move: PlannedMove, mover: CopyMover | JobMover) -> bool:
@@ -234,7 +240,7 @@ class Mover:
         # A target gets its first slot before other sources may send it keys. If the target died while it
         # owned no slots, its replicas could not take over.
         async with self._first_window_locks[step.peer]:
-            if may_lose_slots(target) and step.peer not in self.joined:
+            if LOSES_NEW_SLOTS.affects(target) and step.peer not in self.joined:
                 await self._retry_after_failovers(clear_flags, target)
             if remaining and self._slot_count(target) == 0:
                 await move_next_window()

@@ -14,6 +14,7 @@ from contextlib import suppress
 from math import ceil, inf
 
 from clusterboot.base.slots import SLOT_COUNT, leading_slots
+from clusterboot.core.nodes.known_bugs import TOO_MANY_RANGES
 from clusterboot.core.nodes.views import View
 from clusterboot.core.observe.running_jobs import (
     LIST_JOBS,
@@ -39,17 +40,13 @@ _PAUSED = "paused_reason:slot_migration_in_progress"
 _RETRY_SECONDS = 0.25
 # Min seconds between polls of the job list.
 _POLL_SECONDS = 0.1
-# If a job has more slot ranges than this, Valkey 9.0.0 to 9.0.4 write to freed memory in
-# generateSyncSlotsEstablishCommand (fixed by valkey-io/valkey#3283).
+# The most slot ranges that a job can have without triggering TOO_MANY_RANGES.
 _MAX_RANGES = 7
 
 
 def max_ranges(*nodes: View) -> int:
     """Return the maximum number of slot ranges in a job between two nodes."""
-    for view in nodes:
-        if view.kind == "valkey" and (9, 0, 0) <= view.version < (9, 0, 5):
-            return _MAX_RANGES
-    return SLOT_COUNT
+    return _MAX_RANGES if TOO_MANY_RANGES.affects(*nodes) else SLOT_COUNT
 
 
 async def cancel(fleet: Asker, jobs: Iterable[Job]) -> None:

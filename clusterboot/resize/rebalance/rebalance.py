@@ -245,6 +245,8 @@ class Rebalance(NoRebalance):
             detached = {step.node: without_keys(goal.views[step.node]) for step in detaches}
             views_after_detach = views.with_views(detached)
             self.planned_moves = await measure_moves(run.fleet, moves, views_after_detach, self.contents)
+            if run.dry_run:  # a real run copies what it can, and warns only about the rest
+                run.warn([move.warning for move in self.planned_moves if move.warning])
         if goal.stages:
             await check_new_owners(run, forecast_for(run, goal).steps, views)
         return goal
@@ -343,7 +345,7 @@ class Rebalance(NoRebalance):
         """Return the work that runs the next stage of `goal`, or None after the last stage.
 
         Raises Refused if slots had to stay open and the next stage has no other work. A slot stays open if a
-        key is too big, or if a key has two values and neither value can be removed.
+        key cannot move (see `WindowState.stuck`).
         """
         stuck = self._mover.stuck
         stage = goal.stages[0] if goal.stages else ()

@@ -7,6 +7,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 
 from clusterboot.base.command_lines import REBALANCE, UP, call_lines
 from clusterboot.base.wording import join_few, join_words
+from clusterboot.core.nodes.known_bugs import REJECTS_OWN_NODES_CONF
 from clusterboot.core.nodes.masterauth import masterauth_refusals
 from clusterboot.core.nodes.versions import server_title
 from clusterboot.core.nodes.views import Views, to_int
@@ -17,12 +18,6 @@ from clusterboot.topology import Node
 
 # Older versions send no shard ID, so newer ones make one up for each such node.
 _SHARD_IDS_SINCE = (7, 2)
-# These ranges of versions save such IDs, and then do not start because a replica's differs from its primary's
-# (redis/redis#12761).
-_REJECTS_OWN_NODES_CONF = {
-    "redis": (((7, 2, 0), (7, 2, 6)), ((7, 4, 0), (7, 4, 1))),
-    "valkey": (((7, 2, 0), (7, 2, 11)), ((8, 0, 0), (8, 0, 2))),
-}
 
 
 def required_replicas(views: Views) -> dict[str, int]:
@@ -131,7 +126,7 @@ def nodes_conf_refusals(steps: Iterable[Step], views: Views) -> Iterator[Problem
         if not isinstance(step, Restart):
             continue
         for view in views.only(step.nodes).values():
-            if not any(first <= view.version <= last for first, last in _REJECTS_OWN_NODES_CONF[view.kind]):
+            if not REJECTS_OWN_NODES_CONF.affects(view):
                 continue
             message = (
                 f"{view.name} may not start again, because {server_title(view)} rejects its own nodes.conf "

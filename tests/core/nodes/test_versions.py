@@ -13,6 +13,7 @@ from hypothesis import strategies as st
 
 from clusterboot.base.wording import join_words
 from clusterboot.core.nodes import versions
+from clusterboot.core.nodes.known_bugs import SHORTER_ELEMENTS
 from clusterboot.core.nodes.parsing import parse_nodes
 from clusterboot.core.nodes.versions import RdbFormat
 from clusterboot.core.nodes.views import View, Views
@@ -57,18 +58,19 @@ def documented_relation(source: View, target: View) -> str:
     can_meet = not (
         versions.bus_incompatibility(source, target) or versions.bus_incompatibility(target, source)
     )
+    footnote = "¹" if SHORTER_ELEMENTS.affects(source, target) else ""
     if versions.can_replicate(source, target):
-        return "yes" if can_meet else "copy"
-    return "copy" if versions.readable_if_relaxed(versions.rdb_format_of(source), target) else "no"
+        return ("yes" if can_meet else "copy") + footnote
+    return f"copy{footnote}" if versions.readable_if_relaxed(versions.rdb_format_of(source), target) else "no"
 
 
 def test_the_manual_says_yes_only_for_versions_that_can_share_a_cluster() -> None:
-    names = [f"redis {version}.7" for version in ("6.2", "7.0", "7.4", "8.2", "8.6")]
+    names = [f"redis {version}.7" for version in ("6.2", "7.0", "7.4", "8.2", "8.6", "8.10")]
     views = [running(name) for name in (*names, "valkey 8.1.1", "valkey 9.1.2")]
     page = (ROOT / "docs/servers.md").read_text()
     table = page.partition("| from |")[2].partition("\n\n")[0]
     expected = [documented_relation(source, target) for source, target in product(views, views)]
-    assert re.findall(r"\| (yes|no|copy)", table) == expected
+    assert re.findall(r"\| (yes¹?|no|copy¹?)", table) == expected
 
 
 def test_versions_replicate_and_move_slots_as_measured_on_real_servers() -> None:

@@ -2,7 +2,7 @@
 
 import pytest
 
-from clusterboot.data.restore import dumps
+from clusterboot.core.keys import dumps
 from tests.data.model import (
     DENIED,
     KEYS,

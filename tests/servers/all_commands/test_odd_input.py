@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 import redis
 
-from clusterboot.data.restore.dumps import expanded_memory
+from clusterboot.core.keys.dumps import expanded_memory
 from tests.harness.cli import environment, run
 from tests.harness.marked import wait_until
 from tests.harness.resp import Connection

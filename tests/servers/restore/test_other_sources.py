@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 import redis
 
-from clusterboot.data.restore.dumps import expanded_memory
+from clusterboot.core.keys.dumps import expanded_memory
 from tests.clients.load import Data
 from tests.servers.backups import LIBRARY, STANDALONE, release
 from tests.servers.backups import cluster as cluster

@@ -8,8 +8,9 @@ from itertools import count
 
 import pytest
 
+from clusterboot.core.nodes.known_bugs import LOSES_NEW_SLOTS
 from clusterboot.core.nodes.views import Views
-from clusterboot.resize.moves.claims import clear_stale_flags, may_lose_slots
+from clusterboot.resize.moves.claims import clear_stale_flags
 from clusterboot.wire.client import Fleet
 from tests.harness import shards
 from tests.harness.asking import with_views
@@ -69,7 +70,7 @@ def _taken_and_kept(nodes: Nodes, *, guarded: bool) -> bool:
 def _guard(nodes: Nodes) -> None:
     def hear(fleet: Fleet, views: Views) -> Awaitable[None]:
         source, target, _ = views.values()
-        assert may_lose_slots(target)
+        assert LOSES_NEW_SLOTS.affects(target)
         return clear_stale_flags(fleet, source, target, views, lambda name: nullcontext())
 
     with_views(nodes.addresses, hear)

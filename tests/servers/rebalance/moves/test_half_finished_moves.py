@@ -22,7 +22,7 @@ def test_half_finished_moves_end_with_each_slot_where_its_keys_are(trio: Nodes) 
     begin_moves(trio, 0, 2, _SLOTS)
     migrate(trio, 0, 2, keys)
     # Redis 7.0.15 may lose a slot that the target takes over while the source still claims it
-    # (`claims.may_lose_slots`).
+    # (`known_bugs.LOSES_NEW_SLOTS`).
     informed = {_TO_TARGET: 0 if trio.kind == "redis70" else 2, _TO_NOBODY: None, _TO_ANOTHER: 1}
     for slot in _SLOTS:
         if (node := informed.get(slot, 0)) is not None:

@@ -5,6 +5,7 @@ A dump is a type byte (RDB_TYPE_* in rdb.h), the value, two bytes with the RDB f
 
 from __future__ import annotations
 
+from contextlib import suppress
 from functools import cache
 from itertools import islice
 from string import ascii_lowercase, ascii_uppercase, digits
@@ -46,6 +47,9 @@ _STRING = 0
 _LIST_SINCE_REDIS_7 = 18
 _OLDER_LIST = 14
 _LISTS = (_OLDER_LIST, _LIST_SINCE_REDIS_7)
+_STREAMS = (15, 19, 21, 26, 27)
+# A block of a stream is a listpack. Its first entry, which follows the header, is the number of live entries.
+_LIVE_ENTRIES = slice(6, 7)
 # A value that is neither a string nor a list grows by at most this factor. A member takes two bytes or more
 # in a dump, and about 80 bytes in a hash table.
 _MAX_EXPANSION = 40
@@ -63,6 +67,35 @@ _MODULE_NAME_LETTERS = ascii_uppercase + ascii_lowercase + digits + "-_"
 def is_string(dump: bytes) -> bool:
     """Return whether the value is a string."""
     return dump[0] == _STRING
+
+
+def id_after_empty_block(dump: bytes) -> str:
+    """If a stream's first block has no entries, return an ID above that block and not above any entry.
+
+    Trimming the stream to that ID removes only the block. Returns "" for any other value.
+    """
+    with suppress(IndexError):  # a node has called this dump corrupt, so it may end too soon
+        if dump[0] in _STREAMS:
+            return _id_after_empty_block(dump)
+    return ""
+
+
+def _id_after_empty_block(dump: bytes) -> str:
+    block_count, position = _read_length(dump, start=1)
+    for index in range(block_count):
+        _, id_start, position = _read_string(dump, position)  # the first ID that the block ever had
+        if _read_header(dump, position)[_LIVE_ENTRIES] != b"\0":
+            milliseconds = int.from_bytes(dump[id_start : id_start + 8])
+            sequence = int.from_bytes(dump[id_start + 8 : position])
+            return f"{milliseconds}-{sequence}" if index > 0 else ""
+        _, _, position = _read_string(dump, position)
+    if block_count == 0:
+        return ""
+    # No block has entries. The stream's length and its last ID follow, and each new entry gets a higher ID.
+    _, position = _read_length(dump, position)
+    milliseconds, position = _read_length(dump, position)
+    sequence, _ = _read_length(dump, position)
+    return f"{milliseconds}-{sequence + 1}"
 
 
 def module_type(dump: bytes) -> str:
@@ -133,11 +166,8 @@ def _compact_hash_size(dump: bytes) -> int:
 
 
 def _expanded_compact_size(dump: bytes, position: int, count_field: slice) -> int:
-    size, start, _ = _read_string(dump, position)
-    if dump[position] == _LZF:
-        header = _unpack_header(dump[start : start + _PACKED_HEADER_BYTES])
-    else:
-        header = dump[start : start + _HEADER_BYTES]
+    size, _, _ = _read_string(dump, position)
+    header = _read_header(dump, position)
     entries = int.from_bytes(header[count_field], "little")
     max_entries = size // 2  # an entry takes two bytes or more
     if entries == _UNKNOWN_COUNT or entries > max_entries:
@@ -164,6 +194,14 @@ def _read_string(dump: bytes, position: int) -> tuple[int, int, int]:
     stored_size, after_stored_size = _read_length(dump, position + 1)
     size, start = _read_length(dump, after_stored_size)
     return size, start, start + stored_size
+
+
+def _read_header(dump: bytes, position: int) -> bytes:
+    """Return the first _HEADER_BYTES or more of the string at `position`."""
+    _, start, _ = _read_string(dump, position)
+    if dump[position] == _LZF:
+        return _unpack_header(dump[start : start + _PACKED_HEADER_BYTES])
+    return dump[start : start + _HEADER_BYTES]
 
 
 def _unpack_header(data: bytes) -> bytes:
