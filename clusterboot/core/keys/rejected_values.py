@@ -33,13 +33,19 @@ def repair_step(key: bytes, dump: bytes, place: str, writer: View, target: View)
     """
     first_id = id_after_empty_block(dump)
     if first_id:
-        name = quote_argument(key.decode(errors="surrogateescape"))
-        step = f"on {place}, run 'XTRIM {name} MINID {first_id}'. "
+        step = f"on {place}, run 'XTRIM {_for_redis_cli(key)} MINID {first_id}'. "
         return step + "This removes no entry, only an empty block that Redis 8.8 and later cannot load"
     if store_elements_differently(writer, target):
-        step = f"on {place}, remove or resize this key's element of exactly 16,378 bytes. "
+        step = f"on {place}, remove or resize this key's element of exactly 16,378 or 2,097,146 bytes. "
         return step + "Such an element is the likely cause, because the two versions store it differently"
     return f"on {place}, recreate this key, because {server_title(target)} cannot load its value"
+
+
+def _for_redis_cli(key: bytes) -> str:
+    """Return a key's name as redis-cli reads it, with an escape for each byte that is not printable ASCII."""
+    quoted = quote_argument(key.decode("ascii", errors="surrogateescape"))
+    data = quoted.encode("ascii", errors="surrogateescape")
+    return "".join(chr(byte) if 0x20 <= byte < 0x7F else f"\\x{byte:02x}" for byte in data)
 
 
 def with_database(server: str, database: int) -> str:

@@ -67,7 +67,7 @@ EMPTY_STREAM_BLOCK = KnownBug("redis/redis#15808", redis=[((8, 8, 0), (8, 10, in
 # RESTORE, loading a file: these versions store an element of exactly 16,378 bytes in one byte less than all
 # others (lpEncodeBacklen). Unless it checks dumps, a server accepts the other form, and crashes later.
 # Targets check dumps during the run (`core/control/dump_checks`). Redis skips that check in an atomic move,
-# so slots with streams are copied (`atomic_move_risk`).
+# so slots are copied between such versions (`atomic_move_risk`).
 SHORTER_ELEMENTS = KnownBug(
     "redis/redis#15151 and valkey-io/valkey#3601",
     redis=[((8, 8, 0), (inf,))],
@@ -92,7 +92,6 @@ def atomic_move_risk(source: View, target: View, databases: Collection[int], use
         return f"an atomic move could put writes into the wrong database ({WRONG_DATABASE.source})"
     if EMPTY_STREAM_BLOCK.affects(source, target) and any(command in used for command in _STREAM_DELETIONS):
         return f"an atomic move could lose a stream with deleted entries ({EMPTY_STREAM_BLOCK.source})"
-    # Valkey sends keys as commands. In Redis versions with atomic moves, only streams are affected.
-    if source.kind == "redis" and store_elements_differently(source, target) and "xadd" in used:
+    if source.kind == "redis" and store_elements_differently(source, target):  # Valkey sends only commands
         return "an atomic move between these versions could corrupt a stream (redis/redis#15151)"
     return ""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 
 from clusterboot.base.wording import quoted_key
-from clusterboot.core.nodes.known_bugs import store_elements_differently
+from clusterboot.core.nodes.known_bugs import EMPTY_STREAM_BLOCK, store_elements_differently
 from clusterboot.core.nodes.versions import server_title
 from clusterboot.core.nodes.views import view_of_version
 from clusterboot.data.sources.rdb_files import RdbFile, damage_refusal, writer_of
@@ -32,7 +32,7 @@ def load_refusal(file: RdbFile, loader: Binary, error: str, log: str) -> Problem
     checksum_remark = ", although the file matches its checksum" if matches_checksum else ""
     reason = error.rpartition(" -> ")[2]  # without the place in the server's source code
     message = f'{loader.title} cannot load {what}{checksum_remark}: "{reason}".'
-    if has_empty_block:
+    if has_empty_block and EMPTY_STREAM_BLOCK.affects(writer):  # its own version cannot load it either
         hint = "use another backup. Or run 'XTRIM KEY MINID FIRST-ID' on the stream's primary, which removes "
         hint += "no entry, and restore from the running cluster"
     elif server_title(writer) != server_title(reader):

@@ -12,7 +12,7 @@ from clusterboot.wire.ask import Asker, ask_each
 from clusterboot.wire.replies import raise_errors
 
 
-async def read_risk(fleet: Asker, source: View, target: View, members: Iterable[View] = ()) -> str:
+async def read_risk(fleet: Asker, source: View, target: View, members: Iterable[View]) -> str:
     """Return `atomic_move_risk` for what clients have done so far. Raises NodeFailed.
 
     A database that only other `members` use counts too, because clients may write to it in any slot.

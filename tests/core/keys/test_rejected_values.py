@@ -44,9 +44,14 @@ def test_the_advice_fits_the_cause_and_does_not_blame_the_target():
         "block that Redis 8.8 and later cannot load"
     )
     assert repair_step(b"orders", stream((1, 5)), with_database("a", 0), OLD, NEW) == (
-        "on a, remove or resize this key's element of exactly 16,378 bytes. Such an element is the likely "
-        "cause, because the two versions store it differently"
+        "on a, remove or resize this key's element of exactly 16,378 or 2,097,146 bytes. Such an element is "
+        "the likely cause, because the two versions store it differently"
     )
     assert repair_step(b"orders", b"", "a", NEW, NEW) == (
         "on a, recreate this key, because Redis 8.10.2 cannot load its value"
     )
+
+
+def test_a_binary_key_is_written_as_redis_cli_reads_it():
+    step = repair_step(b'o\xff\n"\xc3\xa9', stream((1, 0)), "a", OLD, NEW)
+    assert r"""run 'XTRIM "o\xff\x0a\"\xc3\xa9" MINID 60-3'.""" in step

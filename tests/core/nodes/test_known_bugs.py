@@ -31,8 +31,8 @@ def running(server):
         ("redis 8.6.2", "redis 8.10.11", [0], "xackdel", "lose a stream"),
         ("redis 8.6.2", "redis 8.6.2", [0], "xadd xdel", ""),
         ("redis 8.12.0", "redis 8.12.0", [0], "xadd xdel", ""),
-        ("redis 8.6.2", "redis 8.10.2", [0], "set rpush", ""),
-        ("redis 8.6.2", "redis 8.12.0", [0], "xadd", "corrupt a stream"),
+        ("redis 8.8.0", "redis 8.10.2", [0], "xadd", ""),
+        ("redis 8.6.2", "redis 8.12.0", [0], "", "corrupt a stream"),
     ],
 )
 def test_only_affected_versions_with_affected_data_are_at_risk(source, target, databases, used, harm):

@@ -176,3 +176,15 @@ def test_a_backup_that_its_own_version_cannot_load_names_the_stream(cluster, tmp
     source.ok(0, "XTRIM", "orders", "MINID", "101-0")
     target.restore(source.path)
     assert target.ok(0, "XLEN", "orders") == 50
+
+
+def test_a_trimmed_stream_in_an_older_backup_needs_only_that_backup(cluster, tmp_path):
+    source, target = cluster(1, kind="redis70").form(), cluster(1, kind="redis810").form()
+    write(source, trimmed_stream("orders"))
+    source.backup()
+    [problem] = problems(target.restore(tmp_path / "backup", exit=3))
+    assert problem["hint"].startswith("install Redis 7.0.")
+
+    arguments = ("restore", tmp_path / "backup", target.path, "--server", source.servers.binary, "-o", "json")
+    [problem] = problems(run(*arguments, exit=5))
+    assert advised_trim(problem) == ["XTRIM", "orders", "MINID", "101-0"]

@@ -92,7 +92,9 @@ def test_slots_are_copied_if_a_second_database_comes_into_use_after_the_plan(tri
 
 @pytest.mark.parametrize("server_kind", ["valkey91"], indirect=True)
 def test_slots_that_cannot_be_copied_move_atomically_with_a_warning(trio):
-    write(trio, 0, ("SELECT", 1), ("SET", KEY, "1"))
+    """Only a third primary uses the other database."""
+    write(trio, 0, ("SET", KEY, "1"))
+    write(trio, 1, ("SELECT", 1), ("SET", *keys_in(range(9000, 9001), 1), "2"))
     allow(trio, for_rebalance(trio.kind), without="+migrate")
     file = moved_layout(trio, auth=OPS)
     transfer, warnings = preview(trio, file)
@@ -100,7 +102,7 @@ def test_slots_that_cannot_be_copied_move_atomically_with_a_warning(trio):
 
     document = trio.ready_up(file, "--rebalance", "-o", "json").json()
     [warning] = [warning for warning in document["warnings"] if warning["code"] == "atomic-move-risky"]
-    assert write(trio, 2, ("SELECT", 1), ("GET", KEY)) == ["OK", "1"]
+    assert (trio.ok(2, "GET", KEY), has_imported_atomically(trio, 2)) == ("1", True)
 
     assert "+migrate" in warning["hint"]
     allow(trio, for_rebalance(trio.kind))
@@ -134,7 +136,7 @@ def test_a_list_that_would_crash_a_newer_target_stays_on_its_source(pool, tmp_pa
 
     [problem] = problems(old.up(file, "--rebalance", "-o", "json", exit=5))
     assert KEY in problem["message"]
-    assert "16,378 bytes" in problem["hint"]
+    assert "16,378" in problem["hint"]
     assert old.ok(0, "LLEN", KEY) == 3
     assert new.ok(0, "CONFIG", "GET", "sanitize-dump-payload")[1] == "no"
 
