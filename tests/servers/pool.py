@@ -54,6 +54,7 @@ _FRESH = {
     "masterauth": "",
     "maxmemory": "0",
     "min-replicas-to-write": "0",
+    "sanitize-dump-payload": "no",
     "slowlog-log-slower-than": "0",
     "slowlog-max-len": "100000",
     "cluster-slot-migration-log-max-len": "1000",  # since Valkey 9.0

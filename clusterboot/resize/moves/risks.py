@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from clusterboot.core.nodes.known_bugs import atomic_move_risk
-from clusterboot.core.nodes.parsing import parse_fields, parse_info
+from clusterboot.core.nodes.parsing import has_succeeded, parse_fields, parse_info
 from clusterboot.core.nodes.views import View
 from clusterboot.errors import Kind, Problem, warning
 from clusterboot.wire.ask import Asker, ask_each
@@ -23,7 +23,10 @@ async def read_risk(fleet: Asker, source: View, target: View, members: Iterable[
         raise_errors(name, reply)
         _, keys_by_database = parse_info(reply)
         databases.update(keys_by_database)
-    used = {field.removeprefix("cmdstat_") for field in parse_fields(replies[source.name])}
+    stats = parse_fields(replies[source.name])
+    listed = [field.removeprefix("cmdstat_") for field in stats]
+    # INFO also lists a command that was only rejected, as when `migrate` checks its permissions.
+    used = [command for command in listed if has_succeeded(stats, command)]
     return atomic_move_risk(source, target, databases, used)
 
 

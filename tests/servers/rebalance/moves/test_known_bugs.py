@@ -47,6 +47,7 @@ def has_imported_atomically(nodes, index):
 def test_ordinary_data_moves_atomically(trio):
     fill(trio, 0, MOVED, 100)
     write(trio, 0, ("DEL", KEY), ("XADD", KEY, "MAXLEN", 5, "*", "a", "b"), ("XTRIM", KEY, "MINID", "1"))
+    assert isinstance(trio.call(0, "XDEL"), Error), "a check of permissions deletes nothing"
     assert preview(trio, moved_layout(trio))[0]["method"] == "atomic"
     trio.ready_up(moved_layout(trio), "--rebalance")
     assert (trio.ok(2, "DBSIZE"), has_imported_atomically(trio, 2), trio.sent("MIGRATE")) == (100, True, [])
