@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import signal
-
 import pytest
 
 from clusterboot.core.control.act import Actor
@@ -41,12 +39,13 @@ def test_a_move_plans_again_when_its_target_loses_the_last_replica(start: Start,
     nodes = two_shards(start, server_kind)
     fill(nodes, 0, range(11001, 15001), 2000)
     file = layout(nodes, "0-11000", "11001-16383", 1)
-    with writing(nodes.addresses, ["redis"]) as writers, launch("up", file, "--rebalance") as process:
-        read_until(process, process.stderr, "rebalance: ")
-        # Suspend the run. Beside the writers, this thread can be slower than the whole move.
-        process.send_signal(signal.SIGSTOP)
+    with (
+        writing(nodes.addresses, ["redis"]) as writers,
+        launch("up", file, "--rebalance", module="tests.servers.drivers.held_move") as process,
+    ):
+        read_until(process, process.stderr, "held\n")
         nodes.ok(2, "CLUSTER", "REPLICATE", nodes.id(0))
-        process.send_signal(signal.SIGCONT)
+        print(file=process.stdin, flush=True)
         outcome = finish(process, 120)
     assert outcome.exit == 0, outcome
     assert writers.problems() == []
