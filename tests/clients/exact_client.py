@@ -95,6 +95,13 @@ class ExactClient:
                 self._send(never, "HSET", key, *chain(*value.items()))
             self.written[key] = time.monotonic()
 
+    def repair_libraries(self) -> None:
+        """Load the model's libraries on all primaries again after a loss."""
+        for shard in shards(self._members()[0]):
+            with Connection(shard.address) as primary:
+                for code in self.libraries.values():
+                    primary.call("FUNCTION", "LOAD", "REPLACE", code)
+
     def _change(self, ended: threading.Event, key: str) -> None:
         dice, value = self._random.random(), str(self.writes)
         if dice < 0.3:

@@ -179,8 +179,12 @@ class Life:
             if outcome.exit == 0 and not self.has_aof:
                 self.compare_saved_keys()
             wait_until(self.finish_run, "a rerun finishes the operation", 180)
-            if not self.has_aof:
-                self.client.repair(None if outcome.exit else self.client.written)
+            if not self.has_aof and outcome.exit:
+                # The run has reported the crash. Its hint leads to `restore`, which also loads the functions.
+                self.client.repair()
+                self.client.repair_libraries()
+            elif not self.has_aof:
+                self.client.repair(self.client.written)
             elif downtime:
                 self.client.repair(last_writes)
         self.release(leaving)
