@@ -48,6 +48,8 @@ REVIEWED = {
     "cli/commands/roll.py: {_format_time(time.time())}": "the current time",
     "cli/main.py: {command}": "one of COMMANDS",
     "core/goal/standalone.py: {login}": "from `flags`",
+    "core/keys/rejected_values.py: {first_id}": "two numbers",
+    "core/keys/rejected_values.py: {_for_redis_cli(key)}": "from `quote_argument`, with escapes",
     "core/nodes/masterauth.py: {setting}": "a quoted user, or from `password_in_shell`",
     "core/nodes/ports.py: {options}": "`cli_options` quotes each value",
     "core/safety/rescue.py: {cli[name]}": "from `redis_cli_line`",
