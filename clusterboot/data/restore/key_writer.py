@@ -16,6 +16,7 @@ from clusterboot.core.keys.rejected_values import (
     repair_step,
     with_database,
 )
+from clusterboot.core.nodes.versions import server_title
 from clusterboot.core.nodes.views import View, Views
 from clusterboot.data.restore.clocks import Clocks, compare_clocks
 from clusterboot.data.restore.inventory import Inventory
@@ -269,9 +270,12 @@ def _restore_problem(key: bytes, dump: bytes, reply: Rejected, node: View, reade
     if not is_rejected_value(reply):
         return problem
     origin = reader.origin
-    server = origin.view.name if origin.live else f"a server started with a copy of {origin.source}"
-    step = repair_step(key, dump, with_database(server, reader.database), origin.writer, node)
-    if not origin.live:
+    if origin.live:
+        server = origin.view.name
+        next_step = ""
+    else:
         # The next run then skips the file's value, because RESTORE first checks whether the key exists.
-        step += ". Restore this key from there with --match"
+        server = f"a {server_title(origin.writer)} started with a copy of {origin.source}"
+        next_step = ". Restore this key from there with --match and --existing keep"
+    step = repair_step(key, dump, with_database(server, reader.database), origin.writer, node) + next_step
     return problem.with_hint(server_steps=step)

@@ -88,7 +88,8 @@ def test_the_version_that_wrote_a_file_decides_whether_the_target_checks_dumps(c
     write(source, [*long_list("jobs"), ("SET", "other", "1")])
     source.backup()
     [problem] = problems(target.restore(tmp_path / "backup", exit=5))  # Redis 8.10 loads the file
-    assert problem["hint"].startswith(f"on a server started with a copy of {tmp_path}/backup/1.rdb, remove")
+    assert re.match(r"on a Redis 7\.0\.\d+ started with a copy of \S+/1\.rdb, remove", problem["hint"])
+    assert "with --match and --existing keep" in problem["hint"]
     assert check_of(target) == "no"
 
     source.ok(0, "LSET", "jobs", 1, "shorter")  # it has the same keys as such a server
