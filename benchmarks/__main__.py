@@ -13,6 +13,7 @@ import argparse
 import json
 import os
 import platform
+import subprocess
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
@@ -39,6 +40,7 @@ from benchmarks import (
     tls,
 )
 from benchmarks.targets import Target
+from tests.harness.forks import ROOT
 from tests.harness.servers import Missing, binary
 
 SERVERS = ("valkey91", "redis62", "redis70")
@@ -60,7 +62,7 @@ def main() -> int:
             if results[name]:
                 measured = [result.document() for result in results[name]]
                 listed = [target.document() for target in targets[name]]
-                document = {"machine": _machine(), name: measured, "targets": listed}
+                document = {"commit": _commit(), "machine": _machine(), name: measured, "targets": listed}
                 (given.out / f"{name}.json").write_text(json.dumps(document, indent=1) + "\n")
                 if name in chart.CHARTS:
                     (given.out / f"{name}.svg").write_text(chart.draw(name, given.out))
@@ -153,6 +155,11 @@ def _kinds(given: argparse.Namespace, default: Sequence[str]) -> list[str]:
 
 def _numbers(text: str) -> list[int]:
     return [int(word) for word in text.split(",")]
+
+
+def _commit() -> str:
+    """Return the commit that was measured, which docs/compare.md names beside the figures."""
+    return subprocess.check_output(["git", "rev-parse", "--short=8", "HEAD"], cwd=ROOT, text=True).strip()
 
 
 def _machine() -> dict[str, object]:
