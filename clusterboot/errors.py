@@ -38,6 +38,7 @@ class Exit(IntEnum):
 
 SIGNAL_EXITS = (Exit.SIGINT, Exit.SIGTERM, Exit.SIGHUP, Exit.SIGQUIT, Exit.SIGUSR1, Exit.SIGUSR1_BSD)
 RESUME_HINT = "continue with:"
+_RERUN = "rerun the same command"
 
 
 class Kind(Enum):
@@ -267,6 +268,11 @@ class Problem(NamedTuple):
         """The commands that the advice does not mention. They are shown below the advice."""
         return tuple(command for command in self.commands if command not in self.advice)
 
+    @property
+    def asks_for_rerun(self) -> bool:
+        """Whether the advice tells the user to rerun the same command."""
+        return _RERUN in self.advice
+
     def suggests(self, command: str) -> bool:
         """Return whether the advice includes `command`, one of the lines in `base/command_lines`."""
         return any(command in line for line in (self.advice, *self.commands))
@@ -307,12 +313,32 @@ class Problem(NamedTuple):
         # After a signal, the resume command replaces any other advice.
         if self.exit in SIGNAL_EXITS or not self.advice:
             return self.with_hint(RESUME_HINT, extra_lines=(command,))
-        # If the hint is followed by its own lines or commands, add nothing. Those commands may rescue keys,
-        # so they must stay directly below the hint.
-        if self.extra_lines or self.unmentioned_commands:
+        own_lines = (*self.extra_lines, *self.unmentioned_commands)
+        if command in own_lines:
             return self
-        with_remark = self.with_remarks(f"then {RESUME_HINT}")
-        return with_remark._replace(extra_lines=(command,))
+        # The hint's own commands may rescue keys. So add nothing to them, unless the hint asks for a rerun.
+        if own_lines and not self.asks_for_rerun:
+            return self
+        return self.with_next_run(RESUME_HINT, lines=(*own_lines, command))
+
+    def with_next_run(self, introduction: str, lines: tuple[str, ...]) -> Problem:
+        """Return the problem with `lines` below its advice. The last one is the command for the next run.
+
+        If the advice asks for a plain rerun, that command replaces it. Otherwise, `introduction` is added.
+        """
+        if not self.asks_for_rerun:
+            return self.with_remarks(f"then {introduction}")._replace(extra_lines=lines)
+        next_run = "run the command below" if len(lines) == 1 else "run the last command below"
+
+        def reworded(text: str) -> str:
+            return text.replace(_RERUN, next_run)
+
+        return self._replace(
+            server_steps=self.server_steps and reworded(self.server_steps),
+            hint=self.hint and reworded(self.hint),
+            remarks=tuple(map(reworded, self.remarks)),
+            extra_lines=lines,
+        )
 
     def with_remarks(self, *remarks: str) -> Problem:
         """Return the problem with `remarks` added after its hint."""

@@ -368,7 +368,7 @@ class _Run:
         is_about_source = problem.source == self._sides[0].name
         if is_about_source:
             problem = problem.with_remarks(CHECK_SOURCE)
-        return problem.with_remarks("then start over with:")._replace(extra_lines=lines)
+        return problem.with_next_run("start over with:", lines)
 
     def _reworded(self, problem: Problem) -> Problem:
         """Return the problem with the hint, the command lines and the exit status that fit this run."""

@@ -175,7 +175,11 @@ def _fail(shell: Shell, error: ClusterbootError, restarter: _Restarter) -> Exit:
     if restarts:
         shell.note(f"{count_of(len(restarts), 'node')} restarted so far")
     first, *others = error.problems
-    problems = (first.with_resume_command(restarter.resume_command), *others)
+    problems = [first.with_resume_command(restarter.resume_command)]
+    for problem in others:
+        if problem.asks_for_rerun:
+            problem = problem.with_resume_command(restarter.resume_command)
+        problems.append(problem)
     return shell.fail("roll", problems, render.json.roll(so_far, problems))
 
 

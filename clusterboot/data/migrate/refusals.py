@@ -192,7 +192,7 @@ def still_fenced_warning(failure: Problem) -> Problem:
     """Return the warning for a member of the source that `undo` cannot ask."""
     message = f"a member may still be fenced: {failure.message}"
     return warning(
-        "source-fenced", message, failure.node, hint="restart it, or run this command again once it answers"
+        "source-fenced", message, failure.node, hint="restart it, or rerun the same command once it answers"
     )
 
 

@@ -56,7 +56,7 @@ def restart_refusals(
                 f"{step.node} has no replica and no other primary can take its slots, so clients would get "
                 "errors while it restarts.",
                 step.node,
-                hint=f"add a replica to the topology and run '{UP}', then run this command again",
+                hint=f"add a replica to the topology and run '{UP}', then rerun the same command",
             )
 
 
@@ -143,6 +143,6 @@ def ephemeral_refusals(steps: Iterable[Step]) -> Iterator[Problem]:
     for step in steps:
         if isinstance(step, Restart) and step.emptied:
             message = f"{step.node} has no replica, so it could not rejoin after losing its disk."
-            hint = f"add replicas to the topology and run '{UP}', then run this command again"
+            hint = f"add replicas to the topology and run '{UP}', then rerun the same command"
             yield refusal("no-replica", message, step.node, hint=hint)
             return

@@ -61,6 +61,16 @@ def test_the_same_problem_again_is_none() -> None:
     [
         ({}, "continue with:\nresume"),
         ({"hint": "start it"}, "start it; then continue with:\nresume"),
+        ({"hint": "start it, then rerun the same command"}, "start it, then run the command below\nresume"),
+        ({"hint": "rerun the same command in 30 seconds"}, "run the command below in 30 seconds\nresume"),
+        (
+            {"hint": "free space", "remarks": ("then rerun the same command",)},
+            "free space; then run the command below\nresume",
+        ),
+        (
+            {"hint": "set it; then rerun the same command", "commands": ("CONFIG SET",)},
+            "set it; then run the last command below\nCONFIG SET\nresume",
+        ),
         ({"hint": "hold the copy:", "commands": ("save keys",)}, "hold the copy:\nsave keys"),
         ({"hint": "run:", "remarks": ("it is safe",), "commands": ("save",)}, "run; it is safe\nsave"),
         ({"hint": "allow it:", "extra_lines": ("ACL SETUSER",)}, "allow it:\nACL SETUSER"),
