@@ -287,7 +287,9 @@ _NODE_KEYS = {
     "bus_port": _BUS_PORT,
     "zone": Key(TEXT, "Failure zone. A replica is placed in a different zone from its primary."),
     "shard": Key(SHARD, "Nodes with the same shard stay together, and any of them may be the primary."),
-    "role": Key(ROLE, "Initial role. Default: assigned automatically."),
+    "role": Key(
+        ROLE, "Role in a new cluster. 'up --rebalance' also restores it after a failover. Default: automatic."
+    ),
     "replica_of": Key(PRIMARY, "Name or address of the node's primary. Implies role: replica."),
     "slots": Key(SLOTS, "Slots of this primary, or of its shard. Default: an even share of the rest."),
     "weight": Key(
