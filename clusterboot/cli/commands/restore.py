@@ -274,7 +274,6 @@ def _with_resume_command(problems: Sequence[Problem], resume: str) -> tuple[Prob
     lists_commands_first = len(commands) > 0 and fix == commands
     if lists_commands_first:
         first = first._replace(extra_lines=(*fix, resume, *undo))
-    # `with_resume_command` never adds to existing `extra_lines`, so `resume` is not shown twice.
     first = first.with_resume_command(resume)
     first = first._replace(commands=(*commands, resume))  # `commands` is the list for scripts
     return (first, *others)
