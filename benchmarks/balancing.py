@@ -46,7 +46,7 @@ _HASH = "for i = 1, ARGV[1] do redis.call('HSET', KEYS[1] .. 'hash', 'field' .. 
 class Balanced(Result):
     """One run: the fullest primary's data as a multiple of its share, before and after, and the cost.
 
-    `seconds` and `memory` (MiB) refer to the dry run. `again` counts the slots that a second run moves.
+    `seconds` and `memory` (MB) refer to the dry run. `again` counts the slots that a second run moves.
     """
 
     server: str
@@ -143,7 +143,7 @@ def _fullest(parts: Mapping[str, int]) -> float:
 
 
 def _up(file: Path, *options: str) -> tuple[Any, float, float]:
-    """Run `up` and return its JSON, its duration in seconds, and its peak memory in MiB."""
+    """Run `up` and return its JSON, its duration in seconds, and its peak memory in MB."""
     began = time.perf_counter()
     words = [sys.executable, "-m", "clusterboot", "up", str(file), "-o", "json", "-q", *options]
     with Popen(words, stdin=DEVNULL, stdout=PIPE) as process:
@@ -167,7 +167,7 @@ def targets(results: Iterable[Balanced]) -> Iterator[Target]:
 
 
 HEADS = (
-    *("server", "by", "fullest", "after", "moved", "again", "measuring s", "MiB"),
+    *("server", "by", "fullest", "after", "moved", "again", "measuring s", "MB"),
     *("p99 ms: idle", "measuring", "moving", "slowest ms: idle", "measuring", "moving"),
 )
 

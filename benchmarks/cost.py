@@ -21,7 +21,7 @@ from benchmarks.targets import Result, Target
 
 @dataclass(frozen=True)
 class Cost(Result):
-    """One `up` on `nodes` simulated fresh nodes: seconds, MiB of memory, commands and MB of replies."""
+    """One `up` on `nodes` simulated fresh nodes: seconds, MB of memory, commands and MB of replies."""
 
     nodes: int
     exit: int
@@ -55,7 +55,7 @@ def measure(count: int) -> Cost:
         cpu=round(used.ru_utime + used.ru_stime, 2),
         memory=round(used.ru_maxrss / (1024 if sys.platform == "linux" else 1024**2), 1),
         commands=sum(stats["commands"].values()),
-        read=round(stats["sent"] / 1e6, 1),
+        read=round(stats["sent"] / 1024**2, 1),
         snapshots=round(stats["sent"] / stats["snapshot"], 2),
     )
 
@@ -66,13 +66,13 @@ def targets(results: Sequence[Cost]) -> Iterator[Target]:
     for cost in results:
         if cost.nodes >= 1000:
             yield Target(f"{cost.nodes} simulated nodes: snapshots read", 4.0, cost.snapshots)
-            yield Target(f"{cost.nodes} simulated nodes: MiB of memory", 250.0, cost.memory)
+            yield Target(f"{cost.nodes} simulated nodes: MB of memory", 250.0, cost.memory)
         if half := cpu.get(cost.nodes // 2):
             what = f"{cost.nodes} simulated nodes: times the CPU of {cost.nodes // 2}"
             yield Target(what, 3.0, round(cost.cpu / half, 2))
 
 
-HEADS = ("nodes", "CPU s", "MiB", "commands", "MB read", "snapshots", "whole s")
+HEADS = ("nodes", "CPU s", "MB", "commands", "MB read", "snapshots", "whole s")
 
 
 def rows(results: Sequence[Cost]) -> Iterator[tuple[object, ...]]:

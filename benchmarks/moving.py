@@ -1,6 +1,6 @@
 """Moving slots: redis-cli and clusterboot on the same data, while a client writes and reads.
 
-Each run uses new servers: three primaries with 200,000 keys of all types and a 50 MB hash, and a fourth
+Each run uses new servers: three primaries with 200,000 keys of all types and a 48 MB hash, and a fourth
 primary that has joined but owns no slots. `grow` is the time from the start of `redis-cli --cluster rebalance
 --cluster-use-empty-masters` or `up --rebalance` until the command has exited and an independent probe finds
 the cluster Ready. `retire` is the same time for `rebalance` with weight 0 plus `del-node` for the fourth

@@ -228,7 +228,7 @@ def _run(*arguments: object) -> _Run:
     seconds = time.perf_counter() - began
     document, peak = done.stdout.rsplit(maxsplit=1)
     unit = 1 if sys.platform == "darwin" else 1024
-    return _Run(json.loads(document), seconds, round(int(peak) * unit / 1e6))
+    return _Run(json.loads(document), seconds, round(int(peak) * unit / 1024**2))
 
 
 def _write(source: str, case: Case, stop: threading.Event) -> float:

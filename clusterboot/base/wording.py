@@ -6,6 +6,8 @@ import re
 from collections.abc import Sequence, Sized
 
 MAX_NAMES_SHOWN = 5
+# The size of "mb" in a server's settings, so that `maxmemory 40mb` is shown as 40 MB.
+MEGABYTE = 1024 * 1024
 
 _PLURALS = {"is": "are", "has": "have", "was": "were", "does": "do", "it": "they", "its": "their"}
 
@@ -36,7 +38,7 @@ def milliseconds(seconds: float) -> str:
 
 def megabytes(size: float) -> str:
     """Return a number of bytes as text: "1,200 MB"."""
-    return f"{size / 1e6:,.0f} MB"
+    return f"{size / MEGABYTE:,.0f} MB"
 
 
 def truncate_with_note(text: str, length: int) -> str:

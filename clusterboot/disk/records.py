@@ -38,7 +38,7 @@ RecordData = dict[str, Any]
 _KNOWN_ENTRIES = {"added", "borrowed", "defect.txt", "kept", "servers", "spawned"}
 
 _SCHEMA = 1
-MAX_BYTES = 16 * 2**20  # 2,000 nodes need about 1 MiB
+MAX_BYTES = 16 * 2**20  # 2,000 nodes need about 1 MB
 _RETRY_LOCK_SECONDS = 0.02
 # A record's file name includes at most this many characters from the end of the record's key.
 _MAX_READABLE_LENGTH = 60

@@ -22,7 +22,7 @@ _MAX_ARROWS = 500
 _MAX_TEXT = 50_000
 MAX_ROWS = 200
 _MAX_DIAGRAM_NODES = 60  # a diagram of hundreds of nodes is unreadable
-# GitHub rejects a step's entire summary if it exceeds 1 MiB (AttachmentSizeLimit in FileCommandManager.cs).
+# GitHub rejects a step's entire summary if it exceeds 1 MB (AttachmentSizeLimit in FileCommandManager.cs).
 # This limit is lower, to leave room for the step's other output.
 MAX_SUMMARY_BYTES = 1_000_000
 _NO_DIAGRAMS = ("", "The diagrams are omitted because they would be too large.")

@@ -6,7 +6,7 @@ import shlex
 from collections.abc import Iterable
 from math import ceil
 
-from clusterboot.base.wording import count_of, megabytes, milliseconds, quoted_key
+from clusterboot.base.wording import MEGABYTE, count_of, megabytes, milliseconds, quoted_key
 from clusterboot.data.results import BacklogCover, BackupResult, CompareResult, MigrateResult, RestoreResult
 from clusterboot.render.page import BAD, DIM, GOOD, HEADING, Page
 from clusterboot.render.words import (
@@ -127,7 +127,7 @@ def migrate(page: Page, result: MigrateResult, source: str, target: str, *, swit
         _add_memory(page, copy)
         if rate := result.write_rate:
             writes = f"{large_count(rate.writes, 'write')} a second"
-            if rate.size >= 1_000_000:
+            if rate.size >= MEGABYTE:
                 writes += f" ({megabytes(rate.size)}/s)"
             page.line(f"  the source can be followed and fenced; right now, it gets {writes}", hang=4)
         if result.backlog:
@@ -156,7 +156,7 @@ def migrate(page: Page, result: MigrateResult, source: str, target: str, *, swit
 
 def _backlog_summary(backlog: BacklogCover) -> str:
     covered = f"{backlog.seconds:.1f} s" if backlog.seconds < 10 else f"{backlog.seconds:,.0f} s"
-    setting = f"repl-backlog-size {ceil(backlog.size_for_a_minute / 2**20)}mb"
+    setting = f"repl-backlog-size {ceil(backlog.size_for_a_minute / MEGABYTE)}mb"
     return f"if a connection breaks, its backlog keeps {covered} of writes; a minute needs '{setting}'"
 
 

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, TextIO
 
 from clusterboot.base.option_names import OptionNames, rename_options
 from clusterboot.base.slots import ALL_SLOTS
-from clusterboot.base.wording import count_of, join_words, milliseconds
+from clusterboot.base.wording import MEGABYTE, count_of, join_words, milliseconds
 from clusterboot.errors import Kind, Problem
 
 if TYPE_CHECKING:
@@ -142,7 +142,7 @@ def large_count(number: int, noun: str) -> str:
 
 def format_size(byte_count: int) -> str:
     """Return a number of bytes in the units of maxmemory, in which 1 GB is 1024 MB: "1.2 GB", "340 MB"."""
-    value = byte_count / 1024**2
+    value = byte_count / MEGABYTE
     if 0 < value < 0.1:
         return f"{max(1, round(byte_count / 1024))} kB"
     unit = "MB"

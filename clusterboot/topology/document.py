@@ -62,7 +62,7 @@ _NO_SIZE = 0
 def decode(data: bytes, problems: Problems) -> str:
     """Decode a file as UTF-8, or according to its byte-order mark. Raises TopologyError if that fails."""
     if len(data) > MAX_BYTES:
-        problems.fail("topology-too-large", "the topology file is larger than the limit of 1 MiB", span=None)
+        problems.fail("topology-too-large", "the topology file is larger than the limit of 1 MB", span=None)
     encoding = _declared_encoding(data)
     hint = "save the file as UTF-8"
     if encoding == "utf-8" and _starts_like_utf16(data):

@@ -127,8 +127,8 @@ class Connection(AbstractConnection):
     ) -> None:
         """Send `commands` in one go. Each produces one reply, which `receive` reads.
 
-        `user_data` means that the replies contain user data. `on_progress` is called for each MiB that is
-        sent, and for each MiB of user data that is received.
+        `user_data` means that the replies contain user data. `on_progress` is called for each megabyte that
+        is sent, and for each megabyte of user data that is received.
         """
         if user_data:
             self._replies.reset_limits(on_progress)  # a callback also selects the higher limits
@@ -266,8 +266,8 @@ async def exchange(
 def _returns_user_data(commands: Sequence[Command]) -> bool:
     """Return whether any of the commands is in `_USER_DATA_COMMANDS`."""
     # A command's name has at most two words, so commands with the same first two words need only one lookup.
-    # A filtered command never counts as user data. Its reply has no size limit, and each MiB of user data
-    # extends the timeout, so the reply could extend the timeout forever.
+    # A filtered command never counts as user data. Its reply has no size limit, and each megabyte of user
+    # data extends the timeout, so the reply could extend the timeout forever.
     distinct_starts = {command[:2] for command in commands if type(command) is not FilteredCommand}
     for start in distinct_starts:  # noqa: SIM110 - a generator would add a call for each key
         if command_name(start) in _USER_DATA_COMMANDS:

@@ -27,7 +27,7 @@ from clusterboot.wire.traffic import Exchange, OnExchange
 RawReply: TypeAlias = bytes | int | Rejected | None
 # A command with a big value stays in pieces, because joining them would copy the value.
 Pieces: TypeAlias = tuple[bytes | memoryview, ...]
-# This callback runs before a reply of more than a MiB is read. It gets the reply's index and its size.
+# This callback runs before a reply of more than a megabyte is read. It gets the reply's index and its size.
 OnBigReply: TypeAlias = Callable[[int, int], Awaitable[None]]
 
 # Seconds between two checks of the send queue.
@@ -127,7 +127,7 @@ def any_rejected(replies: Iterable[Nested]) -> bool:
 async def write_chunks(
     writer: asyncio.StreamWriter, data: bytes | memoryview, on_progress: Callable[[], object]
 ) -> None:
-    """Write `data`, and call `on_progress` after each MiB, because a big value can outlast any timeout."""
+    """Write `data`, and call `on_progress` after each megabyte, because big values outlast any timeout."""
     start = 0
     while len(data) - start > _CHUNK_BYTES:
         writer.write(data[start : start + _CHUNK_BYTES])

@@ -356,7 +356,7 @@ def loading_problem(node: str) -> Problem:
 
 
 def too_long_problem(node: str, command: str, size: str) -> Problem:
-    """Return the problem for a reply that is too long. `size` is a phrase such as "more than 8 MiB"."""
+    """Return the problem for a reply that is too long. `size` is a phrase such as "more than 8 MB"."""
     message = f"{node} sent a reply to {command} that is too long for clusterboot: {size}."
     hint = f"run {command} on it with redis-cli to see what makes the reply so long"
     return node_problem("reply-too-long", message, node, hint=hint)

@@ -36,7 +36,7 @@ class ReplyLimit:
         if total <= self._allowed:
             return
         if self._free_memory is None:
-            size = f"more than {self._allowed // 2**20:,} MiB"
+            size = f"more than {megabytes(self._allowed)}"
             problem = too_long_problem(self._node, self._label, size)
             raise NodeFailed(problem.with_hint("check that the address points to the node, not to a proxy"))
         if self._free_memory() - missing < total:

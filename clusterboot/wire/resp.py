@@ -11,6 +11,7 @@ from collections.abc import Callable, Sequence
 from functools import lru_cache
 from itertools import chain
 
+from clusterboot.base.wording import MEGABYTE, megabytes
 from clusterboot.wire.replies import Command, Rejected, Reply
 
 # The limits on bytes and elements apply to all replies to one request together. For comparison, CLUSTER LINKS
@@ -18,12 +19,11 @@ from clusterboot.wire.replies import Command, Rejected, Reply
 MAX_BYTES = 8 * 2**20
 MAX_ELEMENTS = 60_000
 MAX_DEPTH = 8
-# For replies with user data, the limits on bytes and elements are multiplied by this. That allows 1 GiB.
+# For replies with user data, the limits on bytes and elements are multiplied by this. That allows 1 GB.
 _DATA_FACTOR = 128
 _MAX_LINE_BYTES = 2**16
 # The size of each read.
 _CHUNK_BYTES = 2**16
-_MEBIBYTE = 2**20
 # Keys are binary. This error handler decodes bytes that are not valid UTF-8 as lone surrogates, so that they
 # can be sent back unchanged. `render/words` and `render/json` escape the surrogates.
 KEEP_BYTES = "surrogateescape"
@@ -72,10 +72,10 @@ class ReplyReader:
         """Reset the limits for the replies to the next request.
 
         If `on_progress` is given, the higher limits for user data apply. The reader then calls `on_progress`
-        for each MiB that it receives.
+        for each megabyte that it receives.
         """
         self._on_progress = on_progress
-        self._bytes_since_full_mib = 0
+        self._bytes_since_full_megabyte = 0
         self._limit_factor = _DATA_FACTOR if on_progress else 1
         self._bytes_left = self._limit_factor * MAX_BYTES
         self._elements_left = self._limit_factor * MAX_ELEMENTS
@@ -237,9 +237,9 @@ class ReplyReader:
                 raise ConnectionResetError("the stream ended in the middle of a reply")
             parts.append(data.decode("latin-1"))
             missing -= len(data)
-            self._bytes_since_full_mib += len(data)
-            if self._bytes_since_full_mib >= _MEBIBYTE:
-                self._bytes_since_full_mib %= _MEBIBYTE
+            self._bytes_since_full_megabyte += len(data)
+            if self._bytes_since_full_megabyte >= MEGABYTE:
+                self._bytes_since_full_megabyte %= MEGABYTE
                 if self._on_progress:
                     self._on_progress()
         unread = self._data[self._offset :]
@@ -247,8 +247,7 @@ class ReplyReader:
         self._offset = 0
 
     def _size_error(self) -> ReplyTooLong:
-        mebibytes = self._limit_factor * MAX_BYTES // _MEBIBYTE
-        return ReplyTooLong(f"more than {mebibytes:,} MiB")
+        return ReplyTooLong(f"more than {megabytes(self._limit_factor * MAX_BYTES)}")
 
     def _consume(self, length: int) -> str:
         self._bytes_left -= length

@@ -76,7 +76,7 @@ def test_the_image_needs_neither_root_nor_a_writable_folder(
 ) -> None:
     run(ENGINE, "build", "--tag", IMAGE, ".")
     size = int(run(ENGINE, "image", "inspect", "--format={{.Size}}", IMAGE))
-    print(f"The image has {size / 1e6:.0f} MB")
+    print(f"The image has {size / 1024**2:.0f} MB")
     assert run(ENGINE, "run", "--rm", "--entrypoint=id", IMAGE, "-u") == "10001\n"
     topology = servers(any_server, 6).topology()
     forming = [ENGINE, "run", "--rm", "--interactive", "--network=host", *READ_ONLY, IMAGE, "up", "-"]

@@ -53,7 +53,7 @@ def test_windows_line_ends_load() -> None:
 @pytest.mark.parametrize(
     ("data", "line", "column", "message"),
     [
-        (b"#" * (MIB + 1), None, None, "the topology file is larger than the limit of 1 MiB"),
+        (b"#" * (MIB + 1), None, None, "the topology file is larger than the limit of 1 MB"),
         *(
             ("a: 1\n".encode(encoding), None, None, "this file is UTF-16 or UTF-32 without a byte-order mark")
             for encoding in ("utf-16-le", "utf-16-be", "utf-32-le")

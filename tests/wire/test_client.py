@@ -154,9 +154,9 @@ def test_a_bus_port_hangs_up_and_the_hint_says_so(server_kind: str, servers: Cal
 @pytest.mark.parametrize(
     ("name", "reply", "size"),
     [
-        ("ACL LIST", b"$9999999\r\n", "8 MiB"),
+        ("ACL LIST", b"$9999999\r\n", "8 MB"),
         ("ACL LIST", b"*60001\r\n", "60,000 elements"),
-        ("FUNCTION LIST", b"$1073741825\r\n", "1,024 MiB"),
+        ("FUNCTION LIST", b"$1073741825\r\n", "1,024 MB"),
         ("FUNCTION LIST", b"*7680001\r\n", "7,680,000 elements"),
     ],
 )

@@ -347,9 +347,9 @@ def test_any_user_name_is_quoted_for_a_shell() -> None:
 
 
 def test_a_reply_that_is_too_long_names_its_command() -> None:
-    problem = too_long_problem("a", "ACL LIST", "more than 8 MiB")
+    problem = too_long_problem("a", "ACL LIST", "more than 8 MB")
     assert (problem.code, problem.node, problem.exit) == ("reply-too-long", "a", Exit.NODE)
-    assert problem.message == "a sent a reply to ACL LIST that is too long for clusterboot: more than 8 MiB."
+    assert problem.message == "a sent a reply to ACL LIST that is too long for clusterboot: more than 8 MB."
     assert problem.hint == "run ACL LIST on it with redis-cli to see what makes the reply so long"
 
 

@@ -10,6 +10,7 @@ from typing import NamedTuple
 from clusterboot.base.causes import Cause
 from clusterboot.base.deadline import progress_counter
 from clusterboot.base.slots import Slots, slot_of
+from clusterboot.base.wording import megabytes
 from clusterboot.core.keys.modules import first_module_type
 from clusterboot.core.keys.node_keys import ask_in_db, ask_per_key, iter_keys, used_databases
 from clusterboot.core.nodes.views import View, to_int
@@ -239,4 +240,4 @@ def _set_back_or_split(original: int | str) -> str:
 
 def _describe(source: View, cost: KeyCost) -> str:
     members = f"{cost.members:,} members and " if cost.members else ""
-    return f"the key {cost.key!r} on {source.name} has {members}a size of {cost.size / 1e6:,.0f} MB"
+    return f"the key {cost.key!r} on {source.name} has {members}a size of {megabytes(cost.size)}"

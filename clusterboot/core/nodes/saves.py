@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from clusterboot.base.wording import MEGABYTE
 from clusterboot.core.nodes.memory import memory_and_limit
 from clusterboot.core.nodes.views import View, to_int
 
@@ -13,7 +14,7 @@ _CHILD_PROCESS_FIELDS = (
     ("aof_rewrite_in_progress", "aof_current_rewrite_time_sec"),
 )
 # Even a slow disk saves this many bytes of a node's memory per second.
-_MIN_BYTES_PER_SECOND = 10_000_000
+_MIN_BYTES_PER_SECOND = 10 * MEGABYTE
 # The INFO fields that grow on a replica during a sync.
 _SYNC_COUNTERS = ("master_sync_read_bytes", "loading_loaded_bytes")
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
-from clusterboot.base.wording import join_words, megabytes
+from clusterboot.base.wording import MEGABYTE, join_words, megabytes
 from clusterboot.core.goal.standalone import HASH_TAG_HINT, SAME_SLOT_LIMIT, with_call_count
 from clusterboot.core.nodes.views import to_int
 from clusterboot.data.migrate.writes import CommandTable
@@ -13,7 +13,7 @@ from clusterboot.data.results import BacklogCover, WriteRate
 from clusterboot.errors import Problem, warning
 
 # Above these rates, a migration on two cores has little time left to copy and compare.
-_FOLLOWED = WriteRate(writes=20_000, size=25_000_000)
+_FOLLOWED = WriteRate(writes=20_000, size=25 * MEGABYTE)
 # These pop from the first of several keys that is not empty. The feed shows only a pop from that one key.
 _POPS_FROM_SEVERAL = frozenset(b"BLPOP BRPOP BZPOPMIN BZPOPMAX LMPOP BLMPOP ZMPOP BZMPOP".split())
 # Redis 6.2 describes this command as if it could name several keys.

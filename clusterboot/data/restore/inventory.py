@@ -8,7 +8,7 @@ from math import ceil
 from typing import NamedTuple
 
 from clusterboot.base.slots import Slots
-from clusterboot.base.wording import megabytes, quoted_key
+from clusterboot.base.wording import MEGABYTE, megabytes, quoted_key
 from clusterboot.core.keys.functions import Library, read_libraries
 from clusterboot.core.keys.node_keys import used_databases
 from clusterboot.core.nodes import memory
@@ -400,7 +400,7 @@ class Inventory:
             limit = _maxmemory(view)
             gets_keys = self._sent_bytes[view.name] > 0
             if gets_keys and limit and peak > limit:
-                rounded_up = 1e6 * ceil(peak / 1e6)
+                rounded_up = MEGABYTE * ceil(peak / MEGABYTE)
                 message = f"{view.name} would exceed its maxmemory of {megabytes(limit)}: it needs about "
                 message += f"{megabytes(rounded_up)} for the restore."
                 hint = "raise maxmemory on it and its replicas"

@@ -17,6 +17,7 @@ from statistics import median
 
 from clusterboot.base.deadline import progress_counter
 from clusterboot.base.slots import Slots, slot_of
+from clusterboot.base.wording import MEGABYTE
 from clusterboot.core.keys.big_keys import iter_key_sizes
 from clusterboot.core.keys.node_keys import (
     ask_in_db,
@@ -153,7 +154,7 @@ async def describe_top_key(
                 break  # any key will do, so skip the rest of this database
     is_big_part_of_slot = contents.by == "memory" and biggest_size > contents.memory[slot] / 10
     if is_big_part_of_slot:
-        return f"its biggest key is {biggest_key[:_MAX_KEY_CHARS]!r} ({biggest_size / 1e6:,.1f} MB)"
+        return f"its biggest key is {biggest_key[:_MAX_KEY_CHARS]!r} ({biggest_size / MEGABYTE:,.1f} MB)"
     return f"one of its keys is {biggest_key[:_MAX_KEY_CHARS]!r}" if biggest_key else ""
 
 

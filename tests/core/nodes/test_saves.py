@@ -11,7 +11,7 @@ from clusterboot.core.nodes.saves import save_progress
 from tests.models.world import fresh, topology
 
 # A slow disk needs 100 s for this node.
-NODE = replace(fresh(topology("a")).view("a"), info={"used_memory": "1000000000"}, databases={0: 5000})
+NODE = replace(fresh(topology("a")).view("a"), info={"used_memory": str(1000 * 1024**2)}, databases={0: 5000})
 
 
 def saving(keys: int, seconds: int) -> dict[str, str]:

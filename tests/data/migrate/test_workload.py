@@ -35,7 +35,7 @@ def test_only_what_would_be_replicated_counts(backlog, fields, rate):
 
 
 def test_too_many_writes_or_bytes_get_a_warning():
-    rates = [WriteRate(10_000, 10**7), WriteRate(90_000, 10**7), WriteRate(100, 10**8)]
+    rates = [WriteRate(10_000, 10**7), WriteRate(90_000, 10**7), WriteRate(100, 100 * 1024**2)]
     assert [problem.message for rate in rates for problem in rate_warnings(rate)] == [
         "the source gets 90,000 writes a second, and clusterboot may not keep up.",
         "the source gets 100 MB of writes a second, and clusterboot may not keep up.",

@@ -146,7 +146,7 @@ def test_the_memory_that_servers_count_for_each_slot_is_used() -> None:
 @pytest.mark.parametrize(
     ("by", "hot", "only_look", "told"),
     [
-        ("memory", [], False, "its biggest key is '{1}big' (5.0 MB)"),
+        ("memory", [], False, "its biggest key is '{1}big' (4.8 MB)"),
         ("keys", [], False, "one of its keys is '{1}big'"),
         (
             "load",

@@ -1,4 +1,4 @@
-"""Big values, long key names and many functions do not stop a run: each reply here is above 8 MiB."""
+"""Big values, long key names and many functions do not stop a run: each reply here is above 8 MB."""
 
 from __future__ import annotations
 
