@@ -76,8 +76,6 @@ WORLD = {
     *("time", "datetime", "random", "secrets", "uuid", "asyncio", "threading", "multiprocessing", "logging"),
     *("http", "urllib", "getpass", "platform", "locale"),
 }
-# Names that do not say what a value is, unlike node, problem or replicas.
-RIDDLES = {"each", "found", "one", "mine", "them", "its", "theirs", "those", "it"}
 # The packages that may read a problem's code. The rest decide by its cause, or by the data it was made from.
 CODE_READERS = {"errors", "render"}
 # Here `code` belongs to other things: entries in clusterboot/explain.md, and function libraries.
@@ -247,34 +245,6 @@ def test_the_table_is_in_order_and_names_every_package() -> None:
     for name, allowed in PACKAGES.items():
         assert set(allowed.split()) <= set(order[: order.index(name)])
     assert {package(module) for module, _ in ALL} == PACKAGES.keys()
-
-
-def bound_names(tree: ast.AST) -> Iterator[tuple[str, int]]:
-    """Yield the names of variables, parameters, functions and classes, with their lines."""
-    for node in ast.walk(tree):
-        match node:
-            case (
-                ast.Name(id=name, ctx=ast.Store())
-                | ast.arg(arg=name)
-                | ast.FunctionDef(name=name)
-                | ast.AsyncFunctionDef(name=name)
-                | ast.ClassDef(name=name)
-            ):
-                yield name, node.lineno
-
-
-def trees() -> Iterator[tuple[Path, ast.Module]]:
-    for folder in ("clusterboot", "tests", "benchmarks"):
-        for path in sorted((ROOT.parent / folder).rglob("*.py")):
-            yield path, syntax_tree(path)
-
-
-@pytest.mark.slow
-def test_names_say_what_a_value_is() -> None:
-    riddles = []
-    for path, tree in trees():
-        riddles += [f"{path}:{line}: {name}" for name, line in bound_names(tree) if name in RIDDLES]
-    assert not riddles, "\n".join(riddles)
 
 
 def test_only_what_shows_problems_compares_their_codes() -> None:

@@ -1,7 +1,7 @@
 """Users paste the commands in hints, so no text from a server or a user may go into one unquoted.
 
 This reads the source, so it also covers hints that no test provokes. In a command, every inserted value must
-be quoted, a number (`{port:d}`), a constant, or built only from such parts.
+be quoted, a number, a constant, or built only from such parts. Annotations tell which values are numbers.
 """
 
 import ast
@@ -26,6 +26,16 @@ COMMANDS = re.compile(
     r"|^\0? --?[a-z].*|--[a-z-]+ \0$"  # options for a command from elsewhere
 )
 QUOTERS = {"quote", "shlex.quote", "shlex.join", "quote_argument", "_quote_key"}
+NUMBER_FUNCTIONS = {"int", "float", "len", "round", "sum", "ceil", "floor"}
+NUMBER_ANNOTATION = re.compile(r"(int|float)( \| (int|float|None))*")
+# Python refuses to format a text with any of these, as in `{size:,}` or `{seconds:.1f}`.
+NUMBER_FORMAT = re.compile(r".*[,dfgx%]")
+HOW_TO_FIX = """
+These values go into a command that users paste, and may contain spaces or shell characters:
+{values}
+Wrap each in `quote` (for a shell) or `quote_argument` (for a server). If it is a number, annotate it as int
+or float, or write {{value:d}}. If it is safe for another reason, add it to REVIEWED in this file.
+"""
 # A constant, a process ID or a node ID. `parse_nodes` accepts only hexadecimal node IDs.
 SAFE_NAME = re.compile(r"[A-Z_]+|pid|id|(node|lost|owner|primary)_id")
 # These attributes and functions are safe for a reason that the source does not show.
@@ -56,9 +66,7 @@ REVIEWED = {
     "core/safety/rescue.py: {cli[view.name]}": "from `redis_cli_line`",
     "core/safety/rescue.py: {primary}": "a node ID",
     "core/safety/separate_clusters.py: {slots}": "numbers",
-    "data/migrate/cutover_timing.py: {suggested_pause}": "a number",
     "data/restore/standalone_advice.py: command": "`parse_call_line` quotes it again",
-    "data/sources/file_formats.py: {unpack.format(quoted_path)}": "a constant with a quoted path",
     "data/sources/live_session.py: {self._login}": "from `flags`",
     "data/sources/live_session.py: {self.name}": "a line of YAML with a validated address",
     "render/problems.py: {problem.code}": "a constant",
@@ -71,6 +79,20 @@ def name_of(node):
     return getattr(node, "attr", None) or getattr(node, "id", "")
 
 
+def are_numbers(annotations):
+    """Whether there are annotations, and all of them describe numbers."""
+    texts = [ast.unparse(annotation) if annotation else "" for annotation in annotations]
+    return bool(texts) and all(map(NUMBER_ANNOTATION.fullmatch, texts))
+
+
+def annotations_in(functions, variable):
+    for function in functions:
+        for node in ast.walk(function):
+            match node:
+                case ast.arg(arg=name) | ast.AnnAssign(target=ast.Name(id=name)) if name == variable:
+                    yield node.annotation
+
+
 class Source:
     """Follows values back through variables, attributes, parameters and results, all by name."""
 
@@ -78,6 +100,7 @@ class Source:
         self.nodes = []
         self.results = defaultdict(list)
         self.calls = defaultdict(list)
+        self.annotations = defaultdict(list)  # of the fields and function results with this name
         for file, text in texts.items():
             self._index(ast.parse(text), file, scopes=())
 
@@ -88,6 +111,9 @@ class Source:
         match node:
             case ast.FunctionDef() | ast.AsyncFunctionDef():
                 scopes = (node, *scopes)
+                self.annotations[node.name].append(node.returns)
+            case ast.AnnAssign(target=target, annotation=annotation):
+                self.annotations[name_of(target)].append(annotation)
             case ast.Return(value=value) | ast.Yield(value=value) if value:
                 self.results[scopes[0].name].append(value)
             case ast.Assign(targets=[ast.Attribute(attr=name)], value=value):
@@ -135,8 +161,10 @@ class Source:
 
     def _origins(self, value):
         """The expressions that a value is made of, or None if it comes from elsewhere."""
+        if self._is_number(value):
+            return []
         match value:
-            case ast.Constant() | ast.FormattedValue(format_spec=ast.JoinedStr()):
+            case ast.Constant():
                 return []
             case ast.FormattedValue(value=inner) | ast.Starred(value=inner) | ast.Subscript(value=inner):
                 return [inner]
@@ -159,6 +187,24 @@ class Source:
             case ast.Name():
                 return self._assigned(value)
         return None
+
+    def _is_number(self, value):
+        match value:
+            case ast.FormattedValue(format_spec=ast.JoinedStr(values=[*_, ast.Constant(value=format_spec)])):
+                return NUMBER_FORMAT.fullmatch(format_spec) is not None
+            case ast.BinOp(op=ast.Sub() | ast.FloorDiv() | ast.Pow()):
+                return True
+            case ast.Call(func=ast.Name(id=name)) if name in NUMBER_FUNCTIONS:
+                return True
+            case ast.Call(func=ast.Name(id="min" | "max"), args=[_, _, *_] as arguments):
+                return any(map(self._is_number, arguments))  # a number cannot be compared with a text
+            case ast.Constant(value=int() | float()):
+                return True
+            case ast.Call(func=named) | (ast.Attribute() as named):
+                return are_numbers(self.annotations[name_of(named)])
+            case ast.Name(id=name):
+                return are_numbers([*annotations_in(value.scopes, name)])
+        return False
 
     def _defined(self, named):
         name = name_of(named)
@@ -215,8 +261,23 @@ def test_an_unquoted_value_is_noticed(body):
     assert not unquoted("quote(view.host)")
 
 
+@pytest.mark.parametrize(
+    ("value", "is_number"),
+    [
+        *[(value, True) for value in ("count", "count + 1", "len(view.host)", "view.port", "view.size:,")],
+        *[(value, True) for value in ("max(view.size, 1)", "view.size // 2", "limit(view)")],
+        *[(value, False) for value in ("name", "view.host", "view.host:>10", "name * count", "max(name)")],
+    ],
+)
+def test_a_number_needs_no_quotes(value, is_number):
+    text = "class View: host: str; port: int\ndef limit(view) -> float | None: return view.size\n"
+    text += f'def hint(view, name: str, count: int): return f"clusterboot status {{{value}}}"'
+    assert (not Source({"new.py": text}).unquoted()) == is_number
+
+
 @pytest.mark.slow
 def test_every_value_in_every_command_is_quoted():
     source = Source({str(path.relative_to(ROOT)): path.read_text() for path in ROOT.rglob("*.py")})
     assert len(list(source.inserted_values())) > 100, "the reader of the source has found them"
-    assert source.unquoted() == set(REVIEWED)
+    findings = sorted(source.unquoted() - REVIEWED.keys())
+    assert not findings, HOW_TO_FIX.format(values="\n".join(findings))
