@@ -72,7 +72,7 @@ def moving(rows: Rows) -> str:
             panels[_server(row)][f"{words}, replicas" if row["replicas"] else words][row["tool"]] = row[stage]
     return _seconds(
         "Seconds to move slots from 3 to 4 primaries, and back",
-        "200,000 keys and a hash of 50 MB. Each server has its own scale.",
+        "200,000 keys and a hash of 48 MB. Each server has its own scale.",
         {"redis-cli": "redis-cli, or atomic valkey-cli", "clusterboot": "clusterboot up --rebalance"},
         panels,
     )

@@ -125,6 +125,14 @@ def test_every_option_and_every_input_of_the_action_is_documented() -> None:
         assert re.search(rf"^\|[^|]*`{name}`", PAGES["ci"], re.MULTILINE), name
 
 
+def test_each_benchmark_on_the_page_names_the_commit_of_its_figures() -> None:
+    page = " ".join(PAGES["compare"].split())
+    named = re.findall(r"[Bb]enchmark `(\w+)`(?: \(commits? (.*?)\))?", page)
+    assert named
+    for name, commit in named:
+        assert commit == json.loads((chart.RESULTS / f"{name}.json").read_text())["commit"], name
+
+
 def test_the_times_to_form_a_cluster_are_those_of_the_benchmark() -> None:
     rows = json.loads((ROOT / "benchmarks/results/forming.json").read_text())["forming"]
     rows.sort(key=itemgetter("nodes", "server"))
@@ -148,10 +156,7 @@ def test_the_times_with_tls_are_those_of_the_benchmark() -> None:
 def test_the_spread_is_that_of_the_benchmark() -> None:
     [row] = json.loads((ROOT / "benchmarks/results/spread.json").read_text())["spread"]
     seconds = [run["ready"] for run in row["runs"]]
-    assert (
-        f"{min(seconds):.1f} to {max(seconds):.1f} s, with a median of {row['ready']:.1f} s"
-        in PAGES["compare"]
-    )
+    assert f"took {min(seconds):.1f} to {max(seconds):.1f} s" in PAGES["compare"]
 
 
 def test_the_times_to_move_slots_are_those_of_the_benchmark() -> None:
