@@ -1,10 +1,7 @@
 """Whatever users have built on clusterboot keeps working. These tests enforce its promises.
 
-The promises are the behavior of two commits, 24958711 and 526c3c5. Each is recorded in a directory named
-after it: command lines with their exit status, JSON document keys, problem codes, topologies and their plans,
-names used in users' files, ACL rules, records of spawned clusters, and marks of lowered settings.
-
-`python -m tests.promises.record COMMIT` in a checkout of 76d8253 records another one.
+Each directory of `RECORDS` has the behavior of one release, or of a commit before the first. record.py lists
+its files, and `make promises` records the next release.
 
 If a test fails, keep the promise by changing clusterboot, not the data. Only a result that was wrong may
 change. In that case, add its line of data to `CORRECTED` with the reason.
@@ -12,35 +9,39 @@ change. In that case, add its line of data to `CORRECTED` with the reason.
 
 from __future__ import annotations
 
-import hashlib
-import itertools
 import json
 import os
 import re
 import shlex
-import shutil
 import subprocess
 import sys
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
-import yaml
 
+from clusterboot import __version__
 from clusterboot.core.nodes import borrowed
 from clusterboot.core.nodes.parsing import parse_fields
-from tests.harness.cli import ROOT, Outcome, clusterboot, environment, run
+from tests.harness.cli import clusterboot, run
 from tests.harness.messages import messages
 from tests.harness.servers import Servers, binary, ports_in_a_row
-from tests.testing.throwaway.plugin import LOAD
+from tests.promises.interface import names
+from tests.promises.playing import (
+    HERE,
+    STANDALONE,
+    keys,
+    planned,
+    play,
+    record_name,
+    result_line,
+    swap,
+    write_keys,
+)
 
-HERE = Path(__file__).parent
-COMMITS = ("24958711", "526c3c5")
-# Keys that are names of nodes or settings.
-_NAMED = ("placement", "settings")
-_VARIABLE = re.compile(r"CLUSTERBOOT_\w+=")
+RECORDS = sorted(file.parent.name for file in HERE.glob("*/codes.txt"))
+RELEASES = [record for record in RECORDS if "." in record]
 
 CORRECTED = {
     # Command lines.
@@ -54,180 +55,75 @@ CORRECTED = {
 }
 
 
-def execute(line: str, folder: Path) -> Outcome:
-    """Run a command line, either clusterboot or pytest with its plugin."""
-    words = shlex.split(line)
-    variables = dict(word.split("=", 1) for word in itertools.takewhile(_VARIABLE.match, words))
-    words = words[len(variables) :]
-    stdin = (folder / words[-1]).read_text() if "<" in words else None
-    words = words[: words.index("<")] if stdin else words
-    if words[:1] != ["pytest"]:
-        return clusterboot(*words, cwd=folder, env=variables, stdin=stdin)
-    command = [sys.executable, "-m", *words, *LOAD, "-p", "no:cacheprovider"]
-    done = subprocess.run(command, cwd=folder, env=environment() | variables, capture_output=True, text=True)
-    return Outcome(tuple(words), done.returncode, done.stdout, done.stderr)
+each_record = pytest.mark.parametrize("record", RECORDS)
+each_release = pytest.mark.parametrize("record", RELEASES)
 
 
-def result(outcome: Outcome) -> str:
-    """Return a command's exit status and its kind of stdout: text, nothing, or JSON with its codes."""
-    if not outcome.out.startswith("{"):
-        return f"{outcome.exit} {'text' if outcome.out else '-'}"
-    document = outcome.json()
-    assert document.get("exit", outcome.exit) == outcome.exit, outcome
-    problems = [*document.get("errors", []), *document.get("reasons", [])]
-    return " ".join([str(outcome.exit), "json", *sorted({problem["code"] for problem in problems})])
-
-
-def keys(outcomes: Iterable[Outcome]) -> dict[str, set[str]]:
-    """Return the types of each key, at every depth, in the JSON of `outcomes`. null is not a type."""
-    types: dict[str, set[str]] = {}
-
-    def look(value: Any, at: str) -> None:
-        kinds = types.setdefault(at, set())
-        if value is not None:
-            kinds.add(type(value).__name__.replace("float", "int"))
-        if isinstance(value, dict):
-            for key, item in value.items():
-                look(item, f"{at}.{'*' if at.endswith(_NAMED) else key}")
-        elif isinstance(value, list):
-            for item in value:
-                problem = isinstance(item, dict) and "code" in item
-                kind = item.get("kind", "") if isinstance(item, dict) else ""
-                look(item, "problem" if problem else f"{at}[{kind}]")
-
-    for outcome in outcomes:
-        if outcome.out.startswith("{") and "command" in (document := outcome.json()):
-            look(document, f"{document['command']} {document['exit']}")
-    return types
-
-
-def names() -> list[str]:
-    """Return the files and names of the repository that users write into their own files."""
-    places = [
-        *("docs/*.json", "topologies/*", "examples/**/*.*", "*.yml", "clusterboot/**/*.json"),
-        ".pre-commit-hooks.yaml",
-    ]
-    files = {str(file.relative_to(ROOT)) for place in places for file in ROOT.glob(place)}
-    action, compose, hooks = (
-        yaml.safe_load((ROOT / name).read_text())
-        for name in ("action.yml", "docker-compose.yml", ".pre-commit-hooks.yaml")
-    )
-    return [
-        *(f"file {name}" for name in sorted(files)),
-        *(f"input {name}, by default {entry['default']!r}" for name, entry in action["inputs"].items()),
-        *(f"output {name}" for name in action["outputs"]),
-        *(f"service {name}" for name in compose["services"]),
-        *(f"hook {hook['id']}" for hook in hooks),
-    ]
-
-
-def play(lines: Sequence[str], folder: Path, servers: Servers | None = None) -> list[Outcome]:
-    """Run command lines in parallel, or in order on four fresh servers."""
-    shutil.copytree(HERE / "files", folder, dirs_exist_ok=True)
-    words = _write_topologies(folder, servers) if servers else {}
-    filled = [swap(line, words) for line in lines]
-    with ThreadPoolExecutor(1 if servers else 4) as pool:
-        return list(pool.map(lambda line: execute(line, folder), filled))
-
-
-def swap(text: str, words: Mapping[str, str]) -> str:
-    """Return `text` with `words` replaced."""
-    any_of = "|".join(map(re.escape, words))
-    return re.sub(rf"(?<!\w)(?:{any_of})(?!\w)", lambda match: words[match[0]], text) if words else text
-
-
-def _write_topologies(folder: Path, servers: Servers) -> dict[str, str]:
-    """Write topologies of these servers; return what the words in capitals stand for."""
-    a, b, c, d = nodes = servers.addresses
-    ports = dict(zip(nodes, servers.ports, strict=True))
-    halves = [
-        {"name": node, "host": servers.host, "port": ports[node], **keys}
-        for node, keys in ((a, {"slots": "0-8300"}), (b, {"slots": "8301-16383"}), (c, {"replica_of": a}))
-    ]
-    free = ports_in_a_row(2)
-    command = {"servers": {"command": servers.binary}}
-    topologies: dict[str, dict[str, object]] = {
-        "nodes": {"nodes": nodes, "replicas": 1},
-        "fewer": {"nodes": nodes[:3]},
-        "retiring": {"nodes": halves, "retire": [d]},
-        "spawned": {"nodes": [f"127.0.0.1:{free}-{free + 1}"], **command},
-        "one": {"nodes": ["127.0.0.1:7001"], **command},
-    }
-    for name, topology in topologies.items():
-        (folder / f"{name}.yaml").write_text(json.dumps({"version": 1, **topology}))
-    return {"SERVER": servers.binary, "PYTHON": sys.executable, "NODE": a}
-
-
-def planned(document: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the nodes, the placement and the plan of a document, without what is unknown or empty."""
-
-    def without_empty(value: Any) -> Any:
-        if isinstance(value, dict):
-            return {key: without_empty(item) for key, item in value.items() if item not in (None, [], "")}
-        return [without_empty(item) for item in value] if isinstance(value, list) else value
-
-    return {key: without_empty(document[key]) for key in ("nodes", "placement", "plan")}
-
-
-def record_name(key: str) -> str:
-    """Return the name that both commits give to a spawned cluster's record and directory."""
-    readable = re.sub(r"[^A-Za-z0-9._-]+", "-", key).strip(".-")[-60:]
-    return f"{readable}-{hashlib.sha256(key.encode()).hexdigest()[:12]}"
-
-
-each_commit = pytest.mark.parametrize("commit", COMMITS)
-
-
-def recorded(commit: str, file: str) -> list[str]:
+def recorded(record: str, file: str) -> list[str]:
     """Return the lines of a file, without what was corrected."""
-    lines = (HERE / commit / file).read_text().splitlines()
+    lines = (HERE / record / file).read_text().splitlines()
     return [line for line in lines if line.rpartition(" | ")[2] not in CORRECTED]
 
 
-def keeps_commands(commit: str, section: str, folder: Path, servers: Servers | None = None) -> None:
+def keeps_commands(record: str, section: str, folder: Path, kind: str | None = None) -> None:
     """Run a file's command lines. Each must exit as recorded, and no document may have lost a key."""
-    promised = recorded(commit, f"{section}.txt")
+    promised = recorded(record, f"{section}.txt")
     middle = promised.index("")
     lines = [line.partition(" | ")[2] for line in promised[:middle]]
-    outcomes = play(lines, folder, servers=servers)
-    results = [f"{result(outcome):30} | {line}" for line, outcome in zip(lines, outcomes, strict=True)]
-    assert [pair for pair in zip(promised, results, strict=False) if pair[0] != pair[1]] == []
+    outcomes = play(lines, folder, kind)
+    differences = [
+        f"promised: {expected}\nnow:      {result_line(line, outcome)}{outcome!r}"
+        for expected, line, outcome in zip(promised, lines, outcomes, strict=False)
+        if result_line(line, outcome) != expected
+    ]
+    assert not differences, "\n".join(differences)
     types = keys(outcomes)
     for line in promised[middle + 1 :]:
-        key, _, kind = line.partition(": ")
-        assert key in types, f"{key} was {kind or 'null'}"
+        key, _, promised_types = line.partition(": ")
+        assert key in types, f"the JSON field {key} is missing"
         # A key that was always null may have a value now, and vice versa.
-        assert not kind or types[key] <= {kind}, key
+        assert not promised_types or types[key] <= set(promised_types.split()), key
 
 
-@each_commit
+@each_record
 @pytest.mark.slow
-def test_command_lines_and_documents_keep_working(commit: str, tmp_path: Path) -> None:
-    keeps_commands(commit, "alone", tmp_path)
+def test_command_lines_and_documents_keep_working(record: str, tmp_path: Path) -> None:
+    keeps_commands(record, "alone", tmp_path)
 
 
-@each_commit
+@each_record
 def test_command_lines_and_documents_keep_working_on_servers(
-    commit: str, tmp_path: Path, any_server: str, servers: Callable[..., Servers]
+    record: str, tmp_path: Path, any_server: str
 ) -> None:
-    keeps_commands(commit, "servers", tmp_path, servers(any_server, 4))
+    keeps_commands(record, "servers", tmp_path, any_server)
+
+
+@each_release
+@pytest.mark.parametrize("section", ["data", "faults"])
+@pytest.mark.every_version
+def test_copies_and_faults_keep_working(record: str, section: str, tmp_path: Path, any_server: str) -> None:
+    keeps_commands(record, section, tmp_path, any_server)
+
+
+def test_this_version_is_recorded() -> None:
+    assert __version__ in RELEASES, "run 'make promises'"
 
 
 @pytest.mark.slow
 def test_problem_codes_still_exist() -> None:
-    promised = {code for commit in COMMITS for code in recorded(commit, "codes.txt")}
+    promised = {code for record in RECORDS for code in recorded(record, "codes.txt")}
     assert promised - {message.code for message in messages()} == set()
 
 
-@each_commit
-def test_names_in_files_of_users_still_exist(commit: str) -> None:
-    assert set(recorded(commit, "names.txt")) - set(names()) == set()
+@each_record
+def test_commands_options_and_other_names_still_exist(record: str) -> None:
+    assert set(recorded(record, "names.txt")) - set(names()) == set()
 
 
-@each_commit
-def test_topologies_keep_their_plans(commit: str, tmp_path: Path) -> None:
+@each_record
+def test_topologies_keep_their_plans(record: str, tmp_path: Path) -> None:
     plans = []
-    cases = re.split(r"^=== .*\n", "\n".join(recorded(commit, "topologies.txt")), flags=re.M)[1:]
+    cases = re.split(r"^=== .*\n", "\n".join(recorded(record, "topologies.txt")), flags=re.M)[1:]
     for number, case in enumerate(cases):
         text, _, plan = case.partition("\n---->\n")
         (tmp_path / f"{number:03}.yaml").write_text(text)
@@ -250,9 +146,9 @@ def without_new(value: Any, promised: Any) -> Any:
 @pytest.mark.skipif(
     sys.platform != "linux", reason="the records have the start of a process as Linux writes it"
 )
-@each_commit
+@each_record
 def test_clusters_that_older_versions_spawned_keep_working(
-    commit: str, tmp_path: Path, state_folder: Path, any_server: str
+    record: str, tmp_path: Path, state_folder: Path, any_server: str
 ) -> None:
     port, server = ports_in_a_row(1), binary(any_server)
     file = tmp_path / "spawned.yaml"
@@ -263,14 +159,14 @@ def test_clusters_that_older_versions_spawned_keep_working(
     for path in (state_folder, state_folder / "spawned", state_folder / "servers", folder.parent, folder):
         path.mkdir(mode=0o700)
     words = {"PORT": str(port), "BUS": str(port + 10000)}
-    (folder / "server.conf").write_text(swap((HERE / commit / "server.conf").read_text(), words))
+    (folder / "server.conf").write_text(swap((HERE / record / "server.conf").read_text(), words))
     with (folder / "log").open("w") as log:
         process = subprocess.Popen([server, "server.conf"], cwd=folder, stdout=log, start_new_session=True)
     words |= {"FILE": str(file), "BINARY": server, "MACHINE": os.uname().nodename, "PID": str(process.pid)}
     words["BOOT"] = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
     words["STARTED"] = Path(f"/proc/{process.pid}/stat").read_text().split()[21]
-    record = state_folder / "spawned" / f"{name}.json"
-    record.write_text(swap((HERE / commit / "spawned.json").read_text(), words))
+    stored = state_folder / "spawned" / f"{name}.json"
+    stored.write_text(swap((HERE / record / "spawned.json").read_text(), words))
 
     def nodes() -> list[dict[str, Any]]:
         (cluster,) = clusterboot("ls", "-o", "json").json()["clusters"]
@@ -287,38 +183,96 @@ def test_clusters_that_older_versions_spawned_keep_working(
     run("up", file, "--spawn")
     assert [node["running"] for node in nodes()] == [True]
     assert clusterboot("down", file, "-o", "json").json()["stopped"] == [address]
-    assert not record.exists()
+    assert not stored.exists()
     assert not folder.exists()
 
 
-@each_commit
+@each_release
+def test_backups_keep_their_keys(
+    record: str, tmp_path: Path, any_server: str, servers: Callable[..., Servers]
+) -> None:
+    original, target = servers(any_server, 1, extra=STANDALONE), servers(any_server, 1)
+    write_keys(original, HERE / record / "keys.txt")
+    file = tmp_path / "topology.yaml"
+    file.write_text(target.topology(servers={"command": target.binary}))
+    run("up", file)
+    run("validate", HERE / record / "backup/topology.yaml")
+    run("restore", HERE / record / "backup", file)
+
+    def contents(server: Servers) -> tuple[dict[str, Any], Any]:
+        values = {}
+        for key in server.call(0, "KEYS", "*"):
+            values[key] = (server.call(0, "DEBUG", "DIGEST-VALUE", key), server.call(0, "PEXPIRETIME", key))
+        return values, server.call(0, "FUNCTION", "LIST", "WITHCODE")
+
+    assert contents(target) == contents(original)
+
+
+def create_users(record: str, nodes: Servers) -> None:
+    for index in range(len(nodes)):
+        for line in recorded(record, "rules.txt"):
+            # The rules for other servers either add permissions that these do not need, or are rejected.
+            user, *rules = line.replace(" -@all", "").split()
+            nodes.call(index, "ACL", "SETUSER", user, *rules)
+
+
+def login(user: str) -> dict[str, str]:
+    return {"username": user, "password": "PASSWORD"}
+
+
+@each_record
 def test_users_with_older_rules_keep_working(
-    commit: str, tmp_path: Path, require: Callable[[str], str], servers: Callable[..., Servers]
+    record: str, tmp_path: Path, require: Callable[[str], str], servers: Callable[..., Servers]
 ) -> None:
     nodes = servers(require("redis70"), 2)
-    for index in range(2):
-        for line in recorded(commit, "rules.txt"):
-            # The rules for other servers either add permissions that these do not need, or are rejected.
-            rules = line.removeprefix("on >PASSWORD -@all ").split()
-            nodes.call(index, "ACL", "SETUSER", "clusterboot", "on", ">PASSWORD", *rules)
-    auth = {"username": "clusterboot", "password": "PASSWORD"}
+    create_users(record, nodes)
     file = tmp_path / "topology.yaml"
-    file.write_text(nodes.topology(auth=auth))
+    file.write_text(nodes.topology(auth=login("clusterboot")))
     run("up", file)
-    if commit == "24958711":
+    if record == "24958711":
         return  # without --rebalance
-    # This version also keeps keys safe when a server dies. That needs more rules, which it names.
-    file.write_text(nodes.topology(nodes=nodes.entries(slots=("0-8189", "8190-16383")), auth=auth))
-    refused = run("up", file, "--rebalance", "-o", "json", exit=5)
-    line = refused.json()["errors"][0]["hint"].splitlines()[-1]
-    for index in range(2):
-        assert nodes.call(index, *shlex.split(line)) == "OK"
+    moved = nodes.entries(slots=("0-8189", "8190-16383"))
+    file.write_text(nodes.topology(nodes=moved, auth=login("clusterboot")))
+    if record == "526c3c5":
+        # Later versions also keep keys safe when a server dies. That needs more rules, which they name.
+        refused = run("up", file, "--rebalance", "-o", "json", exit=5)
+        line = refused.json()["errors"][0]["hint"].splitlines()[-1]
+        for index in range(2):
+            assert nodes.call(index, *shlex.split(line)) == "OK"
     run("up", file, "--rebalance")
 
 
-def marks(commit: str) -> Iterator[tuple[dict[str, str], dict[str, str]]]:
+@each_release
+def test_users_with_older_rules_can_copy_keys(
+    record: str, tmp_path: Path, require: Callable[[str], str], servers: Callable[..., Servers]
+) -> None:
+    old, new = (servers(require("redis70"), 1, extra=("--repl-diskless-sync-delay", "0")) for _ in range(2))
+
+    def file(nodes: Servers, user: str) -> Path:
+        path = tmp_path / f"{nodes.ports[0]}-{user}.yaml"
+        path.write_text(nodes.topology(auth=login(user), servers={"command": nodes.binary}))
+        return path
+
+    for nodes in (old, new):
+        create_users(record, nodes)
+        run("up", file(nodes, "clusterboot"))
+    assert old.call(0, "SET", "key", "value") == "OK"
+    run("backup", file(old, "backup"), tmp_path / "backup")
+    copies = [
+        ("restore", tmp_path / "backup", file(new, "restore")),
+        ("restore", file(old, "source"), file(new, "restore")),
+        ("migrate", file(old, "migrate-source"), file(new, "migrate-target"), "--yes"),
+    ]
+    for command in copies:
+        assert new.call(0, "FLUSHALL") == "OK"
+        run(*command)
+        assert new.call(0, "GET", "key") == "value"
+    run("compare", file(old, "compare"), file(new, "compare"))
+
+
+def marks(record: str) -> Iterator[tuple[dict[str, str], dict[str, str]]]:
     """Yield a node's original settings, and its settings while a run has lowered or holds some."""
-    names, *lines = recorded(commit, "marks.txt")
+    names, *lines = recorded(record, "marks.txt")
     for line in lines:
         own, _, lowered = line.partition(" -> ")
         yield tuple(dict(zip(names.split(), values.split(), strict=True)) for values in (own, lowered))
