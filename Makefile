@@ -3,6 +3,8 @@
 #   make test   environment, servers, lint, types, the fast tests, and each command on real servers
 # make test-all also runs the slow tests, which make test-slow runs alone.
 # make test-turn runs the slow tests as CI does, most of them on only one of their server versions.
+# make more-versions runs each command on the server versions that CI leaves out; a release needs it.
+# make promises records what this version offers, for tests/promises.
 # make clients changes clusters while ioredis, node-redis and GLIDE use them. It needs Node.js and npm.
 # make readme follows the README from a clone and from the wheel, and runs each command. It uses ports 7001-7006.
 # make newest-python does that with the wheel on the newest Python, and runs the fast tests there.
@@ -30,7 +32,7 @@ NEWEST := $(VENV)/newest
 unexport PYTHONDONTWRITEBYTECODE
 
 .PHONY: demo test fast-tests test-slow test-all test-turn check redis-py clients containers soak mutants bench
-.PHONY: pictures package readme newest-python workflows format schema clean
+.PHONY: more-versions promises pictures package readme newest-python workflows format schema clean
 
 demo: $(VENV)/.installed
 	@sh examples/demo.sh $(BIN)/clusterboot topologies/local.yaml
@@ -50,6 +52,13 @@ test-all: test test-slow
 # Without CLUSTERBOOT_TEST_TURN, the commit chooses the turn (tests/harness/turns.py).
 test-turn: $(VENV)/.servers
 	$(SLOW_TESTS) --turn "$${CLUSTERBOOT_TEST_TURN:-$$($(BIN)/python -m tests.harness.turns)}"
+
+# A server that cannot be fetched is a failure here, not a skip.
+more-versions: $(VENV)/.all-servers
+	CLUSTERBOOT_REQUIRE_SERVERS=1 $(PYTEST) --more-versions -m "not soak" -n $(WORKERS) --dist worksteal
+
+promises: $(VENV)/.servers
+	$(BIN)/python -m tests.promises.record
 
 check: $(VENV)/.developing
 	$(BIN)/ruff check

@@ -2,7 +2,8 @@
 
 Tests that start servers get the marker `server` from here, and run last. Unless they are marked `smoke`, they
 also get `slow`, which keeps them out of `make test`. With `--turn`, slow cases that only repeat a test on
-another kind of server are left out (tests/harness/turns.py).
+another kind of server are left out (tests/harness/turns.py). With `--more-versions`, only the tests marked
+`smoke` or `every_version` run, on each of `MORE_KINDS`.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ from hypothesis import HealthCheck, Phase, settings
 from tests.harness import servers as harness
 from tests.harness import turns
 from tests.harness.cli import signal_if_running
-from tests.harness.servers import DIFFER, KINDS, Missing, Servers
+from tests.harness.servers import DIFFER, KINDS, MORE_KINDS, Missing, Servers
 from tests.models import virtual_clock
 
 # A shell makes its background jobs ignore these signals, and processes started by tests would inherit that.
@@ -63,6 +64,11 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         type=int,
         choices=range(turns.TURNS),
         help="run each slow test on only one of its kinds of server, as this turn of CI does",
+    )
+    parser.addoption(
+        "--more-versions",
+        action="store_true",
+        help="run the tests of each command on the server versions that CI leaves out",
     )
 
 
@@ -105,13 +111,24 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
             item.add_marker(pytest.mark.slow)
     turn = config.getoption("turn")
     if turn is not None:
-        resting = _resting(items, turn)
-        config.hook.pytest_deselected(items=[item for item in items if item.nodeid in resting])
-        items[:] = [item for item in items if item.nodeid not in resting]
+        _deselect(config, items, _resting(items, turn))
+    if config.getoption("more_versions"):
+        _deselect(config, items, {item.nodeid for item in items if not _tests_more_versions(item)})
     items.sort(key=_order)
     if "PYTEST_XDIST_WORKER" in os.environ:
         # A long test near the end would leave the other workers idle.
         items.sort(key=lambda item: item.get_closest_marker("long") is None)
+
+
+def _deselect(config: pytest.Config, items: list[pytest.Item], left_out: set[str]) -> None:
+    config.hook.pytest_deselected(items=[item for item in items if item.nodeid in left_out])
+    items[:] = [item for item in items if item.nodeid not in left_out]
+
+
+def _tests_more_versions(item: pytest.Item) -> bool:
+    parameters = _parameters(item)
+    kind = parameters.get("server_kind") or parameters.get("any_server")
+    return kind in MORE_KINDS and bool(_markers(item) & {"smoke", "every_version"})
 
 
 def _markers(item: pytest.Item) -> set[str]:
@@ -157,7 +174,14 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     A test of behavior that only some kinds have lists those kinds with `parametrize`.
     """
     has_kinds = any("server_kind" in mark.args[0] for mark in metafunc.definition.iter_markers("parametrize"))
-    if "server_kind" in metafunc.fixturenames and not has_kinds:
+    if has_kinds:
+        return
+    if metafunc.config.getoption("more_versions"):
+        # A test that has both fixtures uses `server_kind` for the servers that it is about.
+        fixtures = [name for name in ("server_kind", "any_server") if name in metafunc.fixturenames]
+        if fixtures:
+            metafunc.parametrize(fixtures[0], MORE_KINDS, indirect=True)
+    elif "server_kind" in metafunc.fixturenames:
         about = metafunc.definition.get_closest_marker("about")
         kinds = [kind for subject in (about.args if about else ["moving"]) for kind in DIFFER[subject]]
         metafunc.parametrize("server_kind", in_soak_on_all(kinds), indirect=True)
@@ -201,9 +225,9 @@ def server_kind(request: pytest.FixtureRequest) -> str:
 
 
 @pytest.fixture
-def any_server() -> str:
+def any_server(request: pytest.FixtureRequest) -> str:
     """One kind of server, for behavior that does not depend on the server."""
-    return need()
+    return need(getattr(request, "param", None))
 
 
 @pytest.fixture

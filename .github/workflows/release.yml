@@ -1,12 +1,19 @@
-# Publishes a release on PyPI. To make one: set the version in clusterboot/__init__.py, write its heading in
-# CHANGELOG.md, and push a tag such as v1.0.0. PyPI trusts this workflow (docs.pypi.org/trusted-publishers), so
-# there is no password. Then move the tag that users of the action name: git tag -f v1 && git push -f origin v1
+# Publishes a release on PyPI, once all tests have passed on its commit. CONTRIBUTING.md has the steps.
+# PyPI trusts this workflow (docs.pypi.org/trusted-publishers), so there is no password.
 name: release
 on:
   push:
     tags: ["v*.*.*"]
 
+permissions:
+  contents: read
+
 jobs:
+  ci:
+    uses: ./.github/workflows/ci.yml
+    with:
+      release: true
+
   build:
     runs-on: ubuntu-latest
     steps:
@@ -15,13 +22,8 @@ jobs:
         with:
           python-version: "3.x"
           check-latest: true
-      - uses: actions/setup-node@v4
-        with:
-          node-version: "20"
       - name: The tag is the version
         run: grep -qx "__version__ = \"${GITHUB_REF_NAME#v}\"" clusterboot/__init__.py
-      - run: make clients
-      - run: make readme
       - run: make package
       - uses: actions/upload-artifact@v4
         with:
@@ -29,7 +31,7 @@ jobs:
           path: dist
 
   publish:
-    needs: build
+    needs: [ci, build]
     runs-on: ubuntu-latest
     environment: pypi
     permissions:

@@ -1,6 +1,6 @@
 # Runs 'make test' on Linux and macOS, with the oldest and the newest Python. Most test servers can be fetched
 # only on Debian. Here, the tests use the embedded Valkey, and those that need another server are skipped.
-# .ci/run has the full set.
+# ci.yml runs the full set.
 name: test
 on:
   push:

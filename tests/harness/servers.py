@@ -32,6 +32,8 @@ KINDS = (
     *("redis62", "redis70", "redis74", "redis80", "redis82", "redis86", "redis810"),
     *("valkey80", "valkey81", "valkey91"),
 )
+# The kinds that only a few tests of CI use. `make more-versions` runs each command on them before a release.
+MORE_KINDS = ("redis74", "redis80", "redis82", "redis86", "valkey80", "valkey81")
 # Redis versions with atomic slot migration, which hide the keys of slots that a node does not serve.
 NEW_REDIS = ("redis86", "redis810")
 # These delete such keys when they start.

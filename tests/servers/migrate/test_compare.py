@@ -11,7 +11,7 @@ from tests.harness.resp import Connection, Error
 from tests.servers.backups import cluster as cluster
 from tests.servers.migrate.moves import server
 
-_MANY = [f"element {number}" * 40 for number in range(2500)]  # more than a MiB
+_MANY = [f"element {number}" * 40 for number in range(2500)]  # more than a megabyte
 
 
 def _key(name, size):
@@ -113,6 +113,7 @@ def test_a_hash_whose_fields_have_all_expired_counts_as_missing(cluster, kind):
 
 
 @pytest.mark.about("moving")
+@pytest.mark.every_version
 def test_a_restored_cluster_is_equal_and_nothing_is_written(server_kind, cluster):
     source, target = cluster(3, kind=server_kind).form(), cluster(4, kind=server_kind).form(replicas=1)
     data = Data(5000)

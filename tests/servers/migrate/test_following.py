@@ -38,6 +38,7 @@ LOW_LIMITS = {
 
 
 @pytest.mark.parametrize(("shards", "flags"), [(0, ()), (2, ("--existing", "discard"))])
+@pytest.mark.every_version
 def test_changes_that_are_applied_during_the_copy_are_never_overwritten(cluster, shards, flags):
     move = Move(cluster(shards).form() if shards else server(cluster), cluster(2).form(), *flags)
     application = move.application(big=10_000)

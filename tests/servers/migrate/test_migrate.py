@@ -109,6 +109,7 @@ def test_no_command_advises_lowering_the_fence_of_a_cluster_and_undo_restores_ea
     run("status", source.path)
 
 
+@pytest.mark.every_version
 def test_the_keys_survive_a_restart_and_discard_brings_back_nothing(cluster):
     move = Move(server(cluster, *AOF), cluster(2, *AOF).form())
     move.target.on_key("{g1}old", "SET", "{g1}old", "deleted long ago")

@@ -103,6 +103,7 @@ def test_a_dump_from_before_a_flushall_is_kept_with_a_warning(start: Start, serv
 
 
 @pytest.mark.about("atomic")
+@pytest.mark.every_version
 def test_a_drained_primary_restarts_empty(start: Start, server_kind: str) -> None:
     nodes = start(2, kind=server_kind)
     nodes.ready_up(nodes.file(nodes=nodes.entries(slots=["0-3299,3301-16383", "3300"])))

@@ -26,6 +26,7 @@ _LIBRARY = "#!lua name=mine\nredis.register_function('answer', function() return
 
 
 @pytest.mark.about("atomic")
+@pytest.mark.every_version
 def test_a_primary_is_added_gets_its_share_and_leaves_again(nodes: Take) -> None:
     cluster = FilledCluster(nodes(5), Data(1000))
     four = cluster.primaries(0, 1, 2) + cluster.replicas({3: 0})
@@ -42,6 +43,7 @@ def test_a_primary_is_added_gets_its_share_and_leaves_again(nodes: Take) -> None
 
 
 @pytest.mark.about("moving")
+@pytest.mark.every_version
 def test_primaries_that_give_each_other_slots_lose_no_key(nodes: Take) -> None:
     """The primaries form a ring.
 
@@ -73,6 +75,7 @@ def test_without_rebalance_no_slot_moves_and_the_flag_is_named(trio: Nodes) -> N
 
 
 @pytest.mark.about("clusterboot", "ports")
+@pytest.mark.every_version
 def test_a_replica_goes_to_another_primary_and_a_primary_changes_places_with_its_replica(nodes: Take) -> None:
     five = nodes(5)
     # Otherwise, after 5 s, the servers move one of two replicas to a primary that has lost its replica.
@@ -102,6 +105,7 @@ def _replicas(cluster: FilledCluster, index: int) -> set[str]:
 
 @pytest.mark.about("atomic")
 @pytest.mark.parametrize("lost_disk", [False, pytest.param(True, marks=pytest.mark.soak)])
+@pytest.mark.every_version
 def test_a_newcomer_replaces_a_killed_primary(server_kind: str, start: Start, lost_disk: bool) -> None:
     """The new node may be the same server after it lost its disk."""
     five = start(5, kind=server_kind, node_timeout=1000)

@@ -142,6 +142,7 @@ def _every(cluster: FilledCluster, moment: str, ks: Sequence[int], with_helper: 
 
 
 @pytest.mark.about("moving")
+@pytest.mark.every_version
 def test_the_next_run_completes_a_killed_rebalance(nodes: Take) -> None:
     cluster = _formed(nodes(5))
     # Kill the run in the middle of the moves. Atomic moves need only a few commands.

@@ -163,6 +163,7 @@ def _full_syncs(nodes: Nodes) -> list[str]:
 
 
 @pytest.mark.about("leaving", "ports")
+@pytest.mark.every_version
 def test_a_shard_leaves_without_a_full_sync_and_tells_its_clients_where_to_go(nodes: Take) -> None:
     """The shard's replica must know that the last slot has moved before replica migration is re-enabled."""
     six = nodes(6)

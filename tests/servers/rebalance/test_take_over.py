@@ -49,6 +49,7 @@ def soak(kind: str) -> ParameterSet:
     return pytest.param(kind, marks=pytest.mark.soak)
 
 
+@pytest.mark.every_version
 def test_replicas_take_over_after_the_loss_of_most_primaries(start: Start, server_kind: str) -> None:
     seven = start(7, kind=server_kind, node_timeout=1000, extra=NO_DELAY)
     keys = form_shards(seven)

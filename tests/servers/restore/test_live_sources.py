@@ -63,6 +63,7 @@ def changing_keys(address):
 
 @pytest.mark.about("forming")
 @pytest.mark.every_turn
+@pytest.mark.every_version
 def test_a_standalone_server_with_several_databases_is_copied_while_clients_write(server_kind, cluster):
     source, data = cluster(1, *STANDALONE, kind=server_kind), Data(6000, databases=3)
     if server_kind in ("redis62", "redis70") or server_kind.startswith("valkey"):
@@ -85,6 +86,7 @@ def test_a_standalone_server_with_several_databases_is_copied_while_clients_writ
 
 @pytest.mark.about("forming")
 @pytest.mark.every_turn
+@pytest.mark.every_version
 def test_a_cluster_is_only_read_and_is_copied_into_other_shapes(server_kind, cluster):
     source, data = cluster(3, kind=server_kind).form(), Data(6000, crowded=(5,))
     data.fill(source.address)

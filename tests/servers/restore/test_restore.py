@@ -51,6 +51,7 @@ def rare_things(nodes, origin):
 
 @pytest.mark.about("forming")
 @pytest.mark.every_turn
+@pytest.mark.every_version
 def test_everything_survives_three_shards_then_five_then_one(server_kind, cluster, tmp_path):
     databases = 3 if server_kind == "valkey91" else 1
     settings = ("--cluster-databases", "3") if databases > 1 else ()

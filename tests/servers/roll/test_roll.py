@@ -80,6 +80,7 @@ def test_the_next_roll_continues_a_killed_upgrade_and_skips_restarted_nodes(star
         assert again.out.startswith("● Nothing to restart: all nodes are done")
 
 
+@pytest.mark.every_version
 def test_only_the_named_nodes_restart(start: Start) -> None:
     """One node is upgraded, and then another node restarts with its old version."""
     four = start(4, kind="redis70", node_timeout=2000, extra=QUICK)
@@ -222,6 +223,7 @@ def test_roll_stops_when_another_server_restarts_or_the_version_is_wrong(start: 
         assert run("roll", file, "-o", "json", *unit.command, exit=5).codes() == ["restarted-other-version"]
 
 
+@pytest.mark.every_version
 def test_slots_leave_a_primary_without_replica_before_it_restarts(start: Start) -> None:
     """No other run can move the slots back before the restart, even though servers close idle connections.
 

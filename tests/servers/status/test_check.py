@@ -67,6 +67,7 @@ def monitored(start, kind):
 
 
 @pytest.mark.about("growing")
+@pytest.mark.every_version
 def test_a_dead_replica_is_a_warning_and_a_dead_primary_is_critical_until_the_election(start, server_kind):
     monitor = monitored(start, server_kind)
     nodes = monitor.nodes
@@ -100,6 +101,7 @@ def test_a_dead_replica_is_a_warning_and_a_dead_primary_is_critical_until_the_el
 
 
 @pytest.mark.about("forming")
+@pytest.mark.every_version
 def test_a_primary_that_restarted_empty_is_critical_before_and_after_its_replica_syncs(start, server_kind):
     monitor = monitored(start, server_kind)
     nodes = monitor.nodes

@@ -15,6 +15,7 @@ pytestmark = pytest.mark.about("clusterboot")
 A, B, C, D = range(4)
 
 
+@pytest.mark.every_version
 def test_the_hints_repair_a_cluster_whose_primary_lost_its_disk(start: Start, server_kind: str) -> None:
     four = start(4, kind=server_kind, extra=("--repl-diskless-sync-delay", "0"))
     file = four.file(nodes=four.entries(), replicas=1)

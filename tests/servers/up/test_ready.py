@@ -84,6 +84,7 @@ _SIX = ("0-5460", "5461-10922", "10923-16383", 0, 1, 2)
     [(1, {}, ["meet", "replicate"]), ("none", {"plan": {"extra_meets": False}}, ["meet"])],
     ids=["replica", "primary"],
 )
+@pytest.mark.every_version
 def test_only_the_added_node_joins_while_a_client_writes(
     nodes: Take, last: str | int, keys: dict[str, object], planned: list[str]
 ) -> None:

@@ -102,6 +102,7 @@ def test_each_fault_has_its_effect_when_it_returns(start):
     assert read(cluster) == KEYS
 
 
+@pytest.mark.every_version
 def test_no_acknowledged_write_is_lost(start):
     cluster, done, acknowledged = start(), threading.Event(), []
 

@@ -30,6 +30,7 @@ def refused(settled: Settle, addresses: list[str]) -> Problem:
     return problem
 
 
+@pytest.mark.every_version
 def test_half_moved_slots_are_finished_while_clients_write(trio: Nodes, settled: Settle) -> None:
     half_moved = fill(trio, 0, range(8000, 8010), 100)
     begin_moves(trio, 0, 2, range(8000, 8010))
