@@ -18,31 +18,31 @@ inputs:
     description: The first node's port on 127.0.0.1; the other nodes use the next ports. Not used with a topology.
     default: "7001"
   server:
-    description: The server to start. Defaults to the server on PATH, or a current Valkey. Not used with a topology.
+    description: The server to start. Defaults to the server on PATH, or a current Valkey. Not allowed with a topology.
     default: ""
   config:
-    description: Settings for all servers, one NAME=VALUE per line. Not used with a topology.
+    description: Settings for all servers, one NAME=VALUE per line. Not allowed with a topology.
     default: ""
   tls:
-    description: Use TLS, with new certificates. Needs a server with TLS. Not used with a topology.
+    description: Use TLS, with new certificates. Needs a server with TLS. Not allowed with a topology.
     default: "false"
   auth:
-    description: Require a random password. Not used with a topology.
+    description: Require a random password. Not allowed with a topology.
     default: "false"
   password-env:
-    description: Require the password in the environment variable of this name. Not used with a topology.
+    description: Require the password in the environment variable of this name. Not allowed with a topology.
     default: ""
   password-file:
-    description: Require the password in this file. Not used with a topology.
+    description: Require the password in this file. Not allowed with a topology.
     default: ""
   tls-ca:
-    description: Use TLS, with the CA in this file. Needs tls-cert and tls-key. Not used with a topology.
+    description: Use TLS, with the CA in this file. Needs tls-cert and tls-key. Not allowed with a topology.
     default: ""
   tls-cert:
-    description: The file of the servers' certificate, from that CA. Not used with a topology.
+    description: The file of the servers' certificate, from that CA. Not allowed with a topology.
     default: ""
   tls-key:
-    description: The file of that certificate's key. Not used with a topology.
+    description: The file of that certificate's key. Not allowed with a topology.
     default: ""
   version:
     description: The clusterboot release to install by its tag, such as 1.0.0. Defaults to the action's version.
