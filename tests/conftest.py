@@ -53,7 +53,7 @@ settings.register_profile(
     "unshrunk", settings.get_profile("untimed"), phases=[Phase.explicit, Phase.generate]
 )
 
-_STARTS_SERVERS = {"server_kind", "any_server", "servers", "require"}
+_STARTS_SERVERS = {"server_kind", "any_server", "servers", "require", "pool"}
 # Set by `pytest_configure`, because `in_soak_on_all` also runs in decorators, which have no config.
 _soak_is_excluded = False
 
