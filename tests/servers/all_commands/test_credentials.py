@@ -99,7 +99,7 @@ def test_a_user_with_only_the_documented_rules_moves_slots_and_retires_nodes(nod
 
 @pytest.mark.parametrize("server_kind", ["redis810"], indirect=True)
 def test_without_a_rule_for_atomic_moves_slots_are_copied_and_the_reason_names_all(trio: Nodes) -> None:
-    optional = quoted("| `…` | optional, on Redis 8.4 and later")
+    optional = quoted("| `…` | Optional, on Redis 8.4 and later")
     file = trio.file(auth=OPS, nodes=trio.entries(slots=["0-8181", "8192-16383", "8182-8191"]))
     for missing in ("", *optional):
         allow(trio, [*for_rebalance(trio.kind), *optional], without=missing)
