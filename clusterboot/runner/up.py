@@ -119,13 +119,13 @@ async def _run_connected(
     # These imports take as long as all earlier ones together, so do them while the nodes answer.
     from clusterboot.core.up import up as operation
     from clusterboot.core.up.final_result import set_marks
-    from clusterboot.core.up.run import NoRebalance
+    from clusterboot.core.up.run import UpHooks
 
-    stages = NoRebalance
+    hooks = UpHooks
     if job.rebalance:
         from clusterboot.resize.rebalance.rebalance import Rebalance
 
-        stages = Rebalance
+        hooks = Rebalance
     topology = job.access.topology
     with open_reporter() as report:
         # Earlier versions of clusterboot recorded the original values of lowered settings on disk. Store
@@ -153,5 +153,5 @@ async def _run_connected(
             stop=job.stop,
         )
         if job.dry_run:
-            return await operation.dry_run(request, stages)
-        return await operation.up(request, stages)
+            return await operation.dry_run(request, hooks)
+        return await operation.up(request, hooks)

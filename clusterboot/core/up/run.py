@@ -46,8 +46,8 @@ Work = Callable[[Goal], Awaitable[Goal]]
 """A piece of work that brings the cluster closer to the topology, and returns the goal from a new look."""
 
 
-class NoRebalance:
-    """The rebalancing hooks of a run without --rebalance. Most do nothing, and `Rebalance` overrides them.
+class UpHooks:
+    """The points at which `up` can do more than form a cluster. Most do nothing; `Rebalance` overrides them.
 
     `has_stages`: the goal includes the stages, which move slots.
     `gone`: the IDs of the nodes that the user declared permanently lost.
@@ -167,7 +167,7 @@ class Run:
         self.initial_plan = Plan(steps=(), groups=1)  # the steps that were missing at the start
         self.served = request.served  # the slots that had an owner in any look
         self.given_up: tuple[Problem, ...] = ()  # warnings about redundancy that the run gives up
-        self.rebalance = NoRebalance(self)
+        self.rebalance = UpHooks(self)
         self.lock = request.lock  # set once this run or its caller has locked the cluster
         self.exit_stack = AsyncExitStack()  # resources to release after the settings are reverted
         self.last_event: Event | None = None  # the last event that shows what the run is doing

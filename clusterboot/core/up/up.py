@@ -32,20 +32,20 @@ from clusterboot.core.up.first_goal import first_goal
 from clusterboot.core.up.for_clients import warn_about_access
 from clusterboot.core.up.form import form
 from clusterboot.core.up.request import UpRequest
-from clusterboot.core.up.run import NoRebalance, Run, Work, adopt_lowered, poll_goal
+from clusterboot.core.up.run import Run, UpHooks, Work, adopt_lowered, poll_goal
 from clusterboot.events import Phase
 
 __all__ = ["UpRequest", "dry_run", "up"]
 
 
-async def up(request: UpRequest, stages: type[NoRebalance] = NoRebalance) -> UpResult:
+async def up(request: UpRequest, hooks: type[UpHooks] = UpHooks) -> UpResult:
     """Turn a topology's nodes into a Ready cluster, and return what was done.
 
     With --meet-only, the goal is only a full mesh, in which every node sees every other. If a node rejects
-    writes because its memory is full, the result reports that. For --rebalance, `stages` is the class
+    writes because its memory is full, the result reports that. For --rebalance, `hooks` is the subclass
     `Rebalance`.
     """
-    async with start_run(request, stages) as run:
+    async with start_run(request, hooks) as run:
         goal = await first_goal(run)
         if not run.rebalance.has_stages and keepers(goal.plan.steps, goal.views):
             # An unfinished rebalance has drained a primary, and the moved keys may be on disk only in that
@@ -59,9 +59,9 @@ async def up(request: UpRequest, stages: type[NoRebalance] = NoRebalance) -> UpR
         return await final_result(run, goal)
 
 
-async def dry_run(request: UpRequest, stages: type[NoRebalance] = NoRebalance) -> UpResult:
+async def dry_run(request: UpRequest, hooks: type[UpHooks] = UpHooks) -> UpResult:
     """Return what `up` would do, and change nothing."""
-    async with start_run(request, stages, dry_run=True) as run:
+    async with start_run(request, hooks, dry_run=True) as run:
         goal = await first_goal(run)
         await warn_about_access(run, goal)
         measured_goal = await run.rebalance.measure(goal)
@@ -69,9 +69,7 @@ async def dry_run(request: UpRequest, stages: type[NoRebalance] = NoRebalance) -
 
 
 @asynccontextmanager
-async def start_run(
-    request: UpRequest, stages: type[NoRebalance], *, dry_run: bool = False
-) -> AsyncIterator[Run]:
+async def start_run(request: UpRequest, hooks: type[UpHooks], *, dry_run: bool = False) -> AsyncIterator[Run]:
     """Start a run and clean up after it: revert the nodes' timers, then release the lock.
 
     A run that stops early raises one of these errors: Refused if something is unsafe, NodeFailed if a node is
@@ -80,7 +78,7 @@ async def start_run(
     completed steps.
     """
     run = Run(request, dry_run=dry_run)
-    run.rebalance = stages(run)
+    run.rebalance = hooks(run)
     explain_error = partial(final_error, run)
     adopt_lowered_nodes = partial(adopt_lowered, run)
     reverting = revert_on_failure(run.boost, explain_error=explain_error, adopt_lowered=adopt_lowered_nodes)

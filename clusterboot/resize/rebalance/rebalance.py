@@ -44,8 +44,8 @@ from clusterboot.core.safety.preflight import away_node_ids, know_only_members
 from clusterboot.core.up.first_goal import first_goal
 from clusterboot.core.up.pending_saves import PendingSaves
 from clusterboot.core.up.run import (
-    NoRebalance,
     Run,
+    UpHooks,
     Work,
     accept_goal,
     forecast_for,
@@ -92,7 +92,7 @@ _FIXABLE_KINDS = {Kind.NEEDS_REBALANCE, Kind.KEYS_UNSERVED}
 _SETSLOT_KINDS = {Kind.SETSLOT_REFUSED, Kind.SETSLOT_AT_REPLICA}
 
 
-class Rebalance(NoRebalance):
+class Rebalance(UpHooks):
     """The stages of one run on a live cluster."""
 
     has_stages = True

@@ -16,7 +16,7 @@ from clusterboot.core.nodes.views import Views
 from clusterboot.core.observe.look import look_at
 from clusterboot.core.results import UpResult
 from clusterboot.core.up import up
-from clusterboot.core.up.run import NoRebalance
+from clusterboot.core.up.run import UpHooks
 from clusterboot.errors import Kind, Refused
 from clusterboot.events import Event, MoveProgress, Note, Warned, Warnings
 from clusterboot.resize.rebalance.rebalance import Rebalance
@@ -99,10 +99,10 @@ async def run_up(
         lock=request.lock,
         served=ALL_SLOTS,  # the first look refuses a cluster that does not serve all slots
     )
-    stages = Rebalance if rebalance else NoRebalance
+    hooks = Rebalance if rebalance else UpHooks
     if dry_run:
-        return await up.dry_run(up_request, stages)
-    return await up.up(up_request, stages)
+        return await up.dry_run(up_request, hooks)
+    return await up.up(up_request, hooks)
 
 
 async def current_views(request: RollRequest) -> Views:

@@ -11,7 +11,7 @@ from clusterboot.base.deadline import Deadline
 from clusterboot.core.nodes.borrowed import lowered_values
 from clusterboot.core.results import UpResult
 from clusterboot.core.up import up as up_operation
-from clusterboot.core.up.run import NoRebalance
+from clusterboot.core.up.run import UpHooks
 from clusterboot.errors import ClusterbootError, Problem
 from clusterboot.events import Event, Note, Warned
 from clusterboot.resize.rebalance.rebalance import Rebalance
@@ -177,10 +177,10 @@ def up(
 ) -> Run:
     """Run `up`. `options` are passed to `Request` and to its deadline."""
     begin = up_operation.dry_run if options.pop("dry_run", False) else up_operation.up
-    stages = Rebalance if options.pop("rebalance", False) else NoRebalance
+    hooks = Rebalance if options.pop("rebalance", False) else UpHooks
     limit = {"seconds": options.pop("timeout", 12.0), "bounded": options.pop("bounded", True)}
 
     def work(report: Tell) -> Coroutine[Any, Any, UpResult]:
-        return begin(up_operation.UpRequest(topology, fleet, report, Deadline(**limit), **options), stages)
+        return begin(up_operation.UpRequest(topology, fleet, report, Deadline(**limit), **options), hooks)
 
     return play(work, cancelled)
