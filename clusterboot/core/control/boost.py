@@ -134,8 +134,11 @@ class Boost:
             return max(view.node_timeout for view in views.values())
         linking_count = len(views) if linking else 0
         self._low_values = borrowed.boost_settings(linking_count, tls_link_seconds)
-        timeout_ms = int(self._low_values[NODE_TIMEOUT])
-        self.high_timeout_ms = timeout_ms if timeouts.is_high(timeout_ms) else 0
+        timeout_for_links = int(self._low_values[NODE_TIMEOUT])
+        timeout_ms = max(timeout_for_links, timeouts.timeout_for_distance(self.fleet.distance))
+        self._low_values[NODE_TIMEOUT] = str(timeout_ms)
+        # Distance alone never calls for nudges, which would set a timeout that is too low for it.
+        self.high_timeout_ms = timeout_ms if timeouts.is_high(timeout_for_links) else 0
         start = now()
 
         async def lower_node(view: View) -> tuple[float, float]:

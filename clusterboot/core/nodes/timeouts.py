@@ -11,6 +11,8 @@ timeout is lowered only briefly, to trigger a round of pings (`up/nudges`). All 
 
 from __future__ import annotations
 
+from math import ceil
+
 # Every timeout that a run sets ends in these digits, to distinguish it from one that a user has set since.
 # The digits alone prove nothing, because a user's timeout may end in them too.
 TIMEOUT_SUFFIX = 37
@@ -30,6 +32,9 @@ _MAX_TIMEOUT_MS = 60_000
 _MIN_HANDSHAKE_SECONDS = 1.0
 # How many links a node can open in the time that the run needs to lower its timers (measured).
 _LINKS_PER_LOWERING = 8
+# Opening a link and getting a pong takes two round trips, which must fit into half of the timeout. The fifth
+# is for the servers' tick.
+_ROUND_TRIPS_PER_TIMEOUT = 5
 # The seconds that a run allows for each TLS link by default: five times what two idle cores need.
 _ALLOWED_SECONDS_PER_TLS_LINK = 0.04
 
@@ -56,6 +61,13 @@ def first_timeout(node_count: int, tls_link_seconds: float = 0.0) -> int:
     low_ms = 300 if node_count <= 16 else 900
     needed_ms = min(max(low_ms, tls_ms), _MAX_TIMEOUT_MS)
     return needed_ms // 100 * 100 + TIMEOUT_SUFFIX
+
+
+def timeout_for_distance(round_trip_seconds: float) -> int:
+    """Return the lowest timeout with which nodes that are this far apart keep their links."""
+    needed_ms = _ROUND_TRIPS_PER_TIMEOUT * 1000 * round_trip_seconds
+    hundreds = ceil((needed_ms - TIMEOUT_SUFFIX) / 100)
+    return hundreds * 100 + TIMEOUT_SUFFIX
 
 
 def is_high(timeout: int) -> bool:

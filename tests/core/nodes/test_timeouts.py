@@ -51,3 +51,8 @@ def test_a_timeout_is_raised_once_answers_take_half_of_it(
     assert raised is None or is_boost_timeout(str(raised)), (
         "or it would count as the user's, and never be restored"
     )
+
+
+@pytest.mark.parametrize(("round_trip", "timeout"), [(0.0, 37), (0.2, 1_037), (0.21, 1_137), (0.5, 2_537)])
+def test_the_timeout_for_a_distance_is_at_least_five_round_trips(round_trip: float, timeout: int) -> None:
+    assert timeouts.timeout_for_distance(round_trip) == timeout

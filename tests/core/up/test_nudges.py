@@ -90,6 +90,16 @@ async def test_a_timeout_that_suits_tls_links_is_nudged_and_raised_if_links_stay
     assert timeouts(fleet, "n1") == ["2137", "1037", "2137", "14037"]
 
 
+async def test_distant_nodes_get_a_longer_timeout_but_no_nudges_and_no_more_than_their_own() -> None:
+    fleet = Fleet("ab")
+    fleet.distance = 0.3
+    fleet.nodes["b"].config[NODE_TIMEOUT] = "1000"
+    boost, views = await new_boost(fleet)
+    assert (await boost.lower(views)) == 1.537
+    assert (await boost.nudge(["a"])) is None
+    assert (timeouts(fleet, "a"), timeouts(fleet, "b")) == (["1537"], ["1000"])
+
+
 async def test_a_busy_node_whose_own_timeout_is_low_gets_the_high_one_too() -> None:
     fleet = Fleet(MANY[:30])
     fleet.nodes["n1"].config[NODE_TIMEOUT] = "500"
