@@ -48,6 +48,7 @@ CAUSE_BY_CODE = {
     "unreachable": Cause.NO_ROUTE,
     "not-answering": Cause.SILENT,
     "answers-slowly": Cause.SILENT,
+    "not-checked": Cause.SILENT,
     "max-clients": Cause.TOO_MANY_CLIENTS,
     "busy": Cause.BUSY,
     "loading": Cause.LOADING,

@@ -21,7 +21,7 @@ from clusterboot.core.nodes.borrowed import handshake_seconds
 from clusterboot.core.nodes.data_files import SAVE, Persistence, outdated_disk_warning
 from clusterboot.core.nodes.views import View, Views
 from clusterboot.core.observe.clone_search import find_clones
-from clusterboot.core.observe.investigate import AWAY_CHECK_SECONDS, find_away
+from clusterboot.core.observe.last_check import AWAY_CHECK_SECONDS, find_away
 from clusterboot.core.observe.look import look_at
 from clusterboot.core.plan.steps import connected_groups
 from clusterboot.core.safety import preflight

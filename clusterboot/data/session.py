@@ -10,7 +10,7 @@ from clusterboot.base.causes import Cause
 from clusterboot.base.deadline import Deadline
 from clusterboot.base.wording import duration
 from clusterboot.core.nodes.views import Views
-from clusterboot.core.observe.investigate import find_away
+from clusterboot.core.observe.last_check import find_away
 from clusterboot.core.observe.look import waiting_note
 from clusterboot.core.safety.absent_nodes import with_status_first_hint
 from clusterboot.data.scan_gate import ScanGate

@@ -85,6 +85,9 @@ class Asker(Protocol):
     def timeout_problem(self, name: str, seconds: float) -> Problem:
         """Return the problem for a node whose queries the caller has canceled after `seconds`."""
 
+    def silent_seconds(self, name: str) -> float:
+        """Return the longest that a request has waited in vain since the node's last reply."""
+
     def use_address(self, name: str, ip: str) -> None:
         """Close the connection to a node that has answered, and try `ip` first among its host's addresses."""
 

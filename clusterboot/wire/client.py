@@ -67,6 +67,7 @@ class _Link:
         self.password = ""  # empty if the node has no password
         self.answered = False  # whether the node has ever replied
         self.asked_at = 0.0  # the loop time of the last request
+        self.longest_silence = 0.0  # see `Fleet.silent_seconds`
         self.fastest_reply = inf  # in seconds, without the time to connect
         self.parallel_lock = asyncio.Lock()  # held while `ask_parallel` uses the node's extra links
 
@@ -194,6 +195,13 @@ class Fleet:
         if link.reached:
             return slow_reply_problem(name)
         return failures.connect_timeout_problem(link.node, link.ip, seconds)
+
+    def silent_seconds(self, name: str) -> float:
+        """Return the longest that a request has waited in vain since the node's last reply.
+
+        The time to connect does not count, because connecting is also work for this machine.
+        """
+        return self._links[name].longest_silence
 
     def use_address(self, name: str, ip: str) -> None:
         """Close the connection to a node that has answered, and try `ip` first among its host's addresses."""
@@ -356,6 +364,9 @@ class Fleet:
                     )
             except TimeoutError as timed_out:
                 raise NodeFailed(explain_timeout(link.node, timeout)) from timed_out
+            finally:
+                link.longest_silence = max(link.longest_silence, now() - link.asked_at)
+            link.longest_silence = 0.0
             link.answered = True
             link.fastest_reply = min(link.fastest_reply, now() - link.asked_at)
             return replies

@@ -203,6 +203,10 @@ class KeyFleet:
     def ip(self, name: str) -> str:
         return Server.ip
 
+    def silent_seconds(self, name: str) -> float:
+        """A test can only make a server silent forever."""
+        return float("inf")
+
     async def close(self) -> None:
         """Do nothing, because no connection stays open."""
 

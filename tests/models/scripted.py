@@ -103,6 +103,13 @@ class ScriptedFleet:
         """Return the problem for a node that is too slow. Connecting takes no time here."""
         return slow_reply_problem(name)
 
+    def silent_seconds(self, name: str) -> float:
+        """Return the time since the first request that the node has not answered."""
+        sent = [entry for entry in self.sent if entry.node == name]
+        last_reply = max((entry.answered for entry in sent if entry.answered < float("inf")), default=0.0)
+        now = asyncio.get_running_loop().time()
+        return now - min((entry.time for entry in sent if entry.time >= last_reply), default=now)
+
     def add(self, node: object) -> None:
         """Accept another node under any name. Nothing listens at its address."""
 

@@ -396,7 +396,8 @@ def _connections_rejected(replica: _Replica) -> Iterator[Problem]:
 
 
 def _link_down(replica: _Replica) -> Iterator[Problem]:
-    was_never_up = replica.info.get("master_link_down_since_seconds") == "-1"
+    # The field stays from the look, even if the link has come up since.
+    was_never_up = replica.link != "up" and replica.info.get("master_link_down_since_seconds") == "-1"
     never = " and has never been up" if was_never_up else ""
     link = f"Its link to {replica.dialed} is {replica.link}{never}"
     detail = f". {link}, and no sync is in progress (INFO replication)"

@@ -40,13 +40,14 @@ from clusterboot.core.nodes.parsing import (
     with_unlinked,
 )
 from clusterboot.core.nodes.views import Views, handshake_addresses, shows_failure, to_int
+from clusterboot.core.observe.last_check import find_away
 from clusterboot.core.observe.local_addresses import read_local_addresses
 from clusterboot.errors import NodeFailed, Problem, UsageError
 from clusterboot.topology import Tls, Topology
 from clusterboot.topology.address import MAX_PORT
-from clusterboot.wire import ask, replies
+from clusterboot.wire import ask
 from clusterboot.wire.ask import Asker, as_text, now, poll_while, with_distance
-from clusterboot.wire.replies import Command, Rejected, explain_reply, parse_config
+from clusterboot.wire.replies import Command, parse_config
 from clusterboot.wire.resolve import probe_port
 from clusterboot.wire.tls import read_certificate, tls_context
 
@@ -55,15 +56,11 @@ T = TypeVar("T")
 INVESTIGATION_SECONDS = 1.0
 # Max ports to probe, and max nodes to query. A sample is enough, because a network outage has a single cause.
 MAX_SAMPLE = 32
-# Max nodes that `find_away` checks.
-_MAX_AWAY_CHECKS = 500
 # Seconds between two polls of a node's links or replication state. A link is established within two ticks of
 # the server's 100 ms cron, and a handshake within three.
 _POLL_SECONDS = 0.15
 # The INFO sections that count full syncs, rejected commands and errors since the server started.
 _COUNTER_QUERIES = (("INFO", "stats"), ask.COMMAND_STATS, ("INFO", "errorstats"))
-# Extra seconds after a run's deadline to find out which nodes do not answer.
-AWAY_CHECK_SECONDS = 0.5
 # Max seconds to wait for a replica's next attempt to reach its primary. A replica tries once a second
 # (replicationCron), or less often on a busy host.
 _RETRY_SECONDS = 1.3
@@ -158,7 +155,7 @@ def _nodes_of_failing_links(bus: BusView, findings: Findings) -> list[str]:
 async def _with_current_causes(
     fleet: Asker, findings: Findings, evidence: Evidence, seconds: float
 ) -> Findings:
-    """Return `findings` with one more cause for each node that has stopped answering since the look.
+    """Return `findings` with one more cause for each node that has answered the look, but does not now.
 
     If a replica is silent because its syncs keep failing, that cause replaces the silence.
     """
@@ -225,27 +222,6 @@ async def _add_certificates(
         context = tls_context(unverified)
         async with asyncio.timeout(with_distance(fleet, _CERTIFICATE_SECONDS)):
             await asyncio.gather(*(read(name, context) for name in names))
-
-
-async def find_away(fleet: Asker, names: Iterable[str], seconds: float = AWAY_CHECK_SECONDS) -> list[Problem]:
-    """Check the first 500 nodes; return a problem for each that no longer answers or is loading data."""
-    reply_seconds = with_distance(fleet, seconds)
-
-    async def check(name: str) -> Problem | None:
-        try:
-            async with asyncio.timeout(reply_seconds):
-                info, state = await fleet.ask(name, ask.INFO_PERSISTENCE, ask.CLUSTER_INFO)
-        except NodeFailed as error:
-            return error.problems[0]
-        except TimeoutError:
-            return replies.went_silent_problem(name)
-        if parse_fields(info).get("loading") == "1":
-            return replies.loading_problem(name)
-        return explain_reply(state, name) if isinstance(state, Rejected) else None
-
-    checked = list(names)[:_MAX_AWAY_CHECKS]
-    answers = await asyncio.gather(*(check(name) for name in checked))
-    return [problem for problem in answers if problem is not None]
 
 
 async def replica_buffer(fleet: Asker, primary: str) -> BufferStats:

@@ -61,7 +61,7 @@ async def setup_warnings(
     ]
     if away:
         silent = list(away)
-        message = f"could not compare users and settings, because {join_few(silent)} stopped answering."
+        message = f"could not compare users and settings, because {join_few(silent)} did not answer in time."
         warnings.append(warning("not-compared", message, silent[0], kind=Kind.NOTE))
     return warnings
 

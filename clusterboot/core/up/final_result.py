@@ -21,7 +21,7 @@ from clusterboot.core.nodes.memory import is_full, memory_and_limit
 from clusterboot.core.nodes.parsing import parse_info
 from clusterboot.core.nodes.views import View
 from clusterboot.core.observe.clone_search import find_clones
-from clusterboot.core.observe.investigate import find_away
+from clusterboot.core.observe.last_check import find_away
 from clusterboot.core.observe.look import look_at
 from clusterboot.core.observe.survey import SMALL_CLUSTER
 from clusterboot.core.plan.contents import balance_totals

@@ -11,7 +11,8 @@ from clusterboot.base.wording import duration
 from clusterboot.core.diagnosis.reasons import Findings
 from clusterboot.core.diagnosis.verdict import UNRESPONSIVE, served_slots, served_suffix
 from clusterboot.core.diagnosis.wait_times import seconds_to_confirm_all
-from clusterboot.core.observe.investigate import INVESTIGATION_SECONDS, find_away, find_reasons
+from clusterboot.core.observe.investigate import INVESTIGATION_SECONDS, find_reasons
+from clusterboot.core.observe.last_check import find_away
 from clusterboot.core.plan.steps import Meet
 from clusterboot.core.up.run import Run
 from clusterboot.errors import Exit, OutOfTime, Problem, not_ready

@@ -12,7 +12,7 @@ from types import ModuleType
 import pytest
 
 from clusterboot.base.deadline import Deadline
-from clusterboot.core.observe.investigate import find_away
+from clusterboot.core.observe.last_check import find_away
 from clusterboot.core.observe.look import look_at
 from clusterboot.core.reset import reset
 from clusterboot.core.results import UpResult
