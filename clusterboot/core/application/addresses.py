@@ -10,9 +10,10 @@ from __future__ import annotations
 
 import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
+from shlex import quote
 from typing import NamedTuple
 
-from clusterboot.base.addresses import Endpoint, is_ip_address, is_loopback_address
+from clusterboot.base.addresses import BUS_OFFSET, Endpoint, is_ip_address, is_loopback_address
 from clusterboot.base.command_lines import call_line, config_set_lines
 from clusterboot.base.wording import join_few
 from clusterboot.base.x509 import Certificate
@@ -21,6 +22,7 @@ from clusterboot.core.nodes.addressing import (
     ANNOUNCE_IP,
     ANNOUNCE_PORT,
     ENDPOINT_TYPE,
+    MUST_BE_FIXED,
     setting_name,
 )
 from clusterboot.core.nodes.views import View, Views, group_pairs, to_int
@@ -32,18 +34,23 @@ _CLIENT_PORT_SETTINGS = ("cluster-announce-client-port", "cluster-announce-clien
 _UNSPECIFIED_HOSTS = ("", "0.0.0.0", "::")  # noqa: S104 - nothing binds to it
 _VALID_HOSTNAME = re.compile(r"[A-Za-z0-9.-]+")  # isValidAnnouncedHostname in config.c
 _CHOOSE_ADDRESS_HINT = (
-    f"set {ANNOUNCE_IP} on each node to an address that both clients and nodes can reach. In containers, "
-    "publish the bus port too, and set cluster-announce-port and cluster-announce-bus-port to the published "
-    "ports"
+    f"set {ANNOUNCE_IP} on each node to a fixed address that both clients and nodes can reach. In "
+    "containers, publish the bus port too, and set cluster-announce-port and cluster-announce-bus-port to "
+    "the published ports"
 )
 
 
 class Redirect(NamedTuple):
-    """An `address` to which clients are sent when they need `node`. `view` is the view of `node`."""
+    """An `address` to which clients are sent when they need `node`. `view` is the view of `node`.
+
+    If only the node itself gives out the address, `correct_peer` is one of the peers, all of which list the
+    node at the address where clusterboot reached it.
+    """
 
     node: Node
     view: View
     address: Endpoint
+    correct_peer: str | None = None
 
     @property
     def reached(self) -> Endpoint:
@@ -102,8 +109,19 @@ def find_redirects(topology: Topology, views: Views) -> list[Redirect]:
         for address in addresses_by_id.get(node_id, []):
             # Skip port 0 here, like missing hostnames above, because `nodes/addressing` refuses both.
             if address.port:
-                redirects.append(Redirect(node=node, view=view, address=address))
+                redirect = Redirect(node=node, view=view, address=address)
+                redirects.append(redirect._replace(correct_peer=_correct_peer(redirect, views)))
     return redirects
+
+
+def _correct_peer(redirect: Redirect, views: Views) -> str | None:
+    view = redirect.view
+    is_own_line = redirect.address == Endpoint(view.me.ip, view.me.port)
+    if not is_own_line or not redirect.is_suspect:
+        return None
+    peer_lines = {name: line for name, line in views.lines_about(view.id).items() if not line.myself}
+    listed_at = {Endpoint(line.ip, line.port) for line in peer_lines.values()}
+    return next(iter(peer_lines)) if listed_at == {redirect.reached} else None
 
 
 def addresses_to_probe(redirects: Sequence[Redirect]) -> set[Endpoint]:
@@ -129,11 +147,43 @@ def address_warnings(
         if fault:
             suspects_by_fault.setdefault(fault, []).append(suspect)
     for fault, group in suspects_by_fault.items():
-        can_announce = all(
-            suspect.node.name in direct and _peers_can_follow(suspect, redirects) for suspect in group
-        )
-        remedy = _announce_remedy(group) if can_announce else Remedy(hint=_CHOOSE_ADDRESS_HINT)
-        yield _warning(group, fault, remedy)
+        outdated = [suspect for suspect in group if _has_former_address(suspect, direct)]
+        if outdated:
+            yield _warning(outdated, fault, _meet_remedy(outdated))
+        others = [suspect for suspect in group if not _has_former_address(suspect, direct)]
+        if others:
+            can_announce = all(
+                suspect.node.name in direct and _peers_can_follow(suspect, redirects) for suspect in others
+            )
+            remedy = _announce_remedy(others) if can_announce else Remedy(hint=_CHOOSE_ADDRESS_HINT)
+            yield _warning(others, fault, remedy)
+
+
+def _has_former_address(suspect: Redirect, direct: Collection[str]) -> bool:
+    """Whether the only fault is that a node, which announces nothing, still lists itself at a former address.
+
+    nodes.conf keeps that address, and only a MEET replaces it, with the address at which the MEET arrives
+    (clusterProcessPacket). Behind NAT, that would be an inner address.
+    """
+    announces_host = any(suspect.view.config.get(setting) for setting in _HOST_SETTINGS)
+    has_right_port = suspect.address.port == suspect.node.port
+    is_direct = suspect.node.name in direct
+    return suspect.correct_peer is not None and is_direct and has_right_port and not announces_host
+
+
+def _meet_remedy(group: Sequence[Redirect]) -> Remedy:
+    """Return the remedy for former addresses. It pins no address, because these nodes may move again."""
+    commands = []
+    for suspect in group:
+        assert suspect.correct_peer is not None, "_has_former_address has checked it"
+        host, port = suspect.reached
+        meet = f"CLUSTER MEET {quote(host)} {port:d}"
+        bus_port = suspect.view.me.bus_port
+        if bus_port != port + BUS_OFFSET:
+            meet += f" {bus_port:d}"
+        commands.append(call_line([suspect.correct_peer], meet))
+    hint = "a node lists itself at its former address until a peer sends it a MEET, so run:"
+    return Remedy(hint=hint, commands=tuple(commands))
 
 
 def _evident_fault(suspect: Redirect, redirects: Sequence[Redirect]) -> str:
@@ -165,7 +215,7 @@ def _peers_can_follow(suspect: Redirect, redirects: Sequence[Redirect]) -> bool:
 def _announce_remedy(group: Sequence[Redirect]) -> Remedy:
     """Return the remedy that makes nodes announce the addresses at which clusterboot reached them."""
     changes_by_node: dict[str, dict[str, object]] = {}
-    for node, view, address in group:
+    for node, view, address, _peer in group:
         host, port = address
         changes = changes_by_node.setdefault(node.name, {})
         if host not in (view.ip, node.host):
@@ -175,8 +225,10 @@ def _announce_remedy(group: Sequence[Redirect]) -> Remedy:
         caches_slots = view.kind == "valkey" and view.version.major == 8
         if port != node.port or caches_slots:
             changes[setting_name(ANNOUNCE_PORT, view)] = node.port
-    hint = "run this, which takes a few seconds to spread, and make the same change in the config files:"
-    return Remedy(hint=hint, commands=config_set_lines(changes_by_node))
+    pins_ip = any(setting in _HOST_SETTINGS for changes in changes_by_node.values() for setting in changes)
+    caveat = f" ({MUST_BE_FIXED})" if pins_ip else ""
+    hint = "run this, which takes a few seconds to spread, and make the same change in the config files"
+    return Remedy(hint=f"{hint}{caveat}:", commands=config_set_lines(changes_by_node))
 
 
 def _setting_for_host(view: View, host: str) -> str:
@@ -213,10 +265,11 @@ def tls_address_warnings(
 
 def _hostname_remedy(redirects: Sequence[Redirect]) -> Remedy:
     fixed_name_advice = "If your clients expect a fixed name, set tls.server_name in the topology"
-    for node, view, _address in redirects:
+    for node, view, _address, _peer in redirects:
         can_announce_hostname = ENDPOINT_TYPE in view.config and _VALID_HOSTNAME.fullmatch(node.host)
         if not can_announce_hostname:
-            return Remedy(hint=f"add the IP addresses to the certificates. {fixed_name_advice}")
+            hint = f"add each node's address to its certificate ({MUST_BE_FIXED})"
+            return Remedy(hint=f"{hint}. {fixed_name_advice}")
     nodes = [redirect.node for redirect in redirects]
     announce_lines = config_set_lines({node.name: {ANNOUNCE_HOSTNAME: node.host} for node in nodes})
     # Wait for gossip to spread the hostnames before switching to them. A node that does not know a peer's

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator
 
 from clusterboot.base.addresses import Family, family_of, is_ip_address
 from clusterboot.base.wording import it_or_them, join_few
-from clusterboot.core.nodes.addressing import ANNOUNCE_IP, meet_address
+from clusterboot.core.nodes.addressing import ANNOUNCE_IP, MUST_BE_FIXED, meet_address
 from clusterboot.core.nodes.views import Views
 from clusterboot.errors import Problem, warning
 from clusterboot.topology import Topology
@@ -45,6 +45,7 @@ def mixed_family_warnings(hosts: Iterable[tuple[str, str]], views: Views) -> Ite
         f"cannot reach {it_or_them(names)}."
     )
     hint = f"set {ANNOUNCE_IP} to each node's own {usual} address, with CONFIG SET and in its config file"
+    hint += f" ({MUST_BE_FIXED})"
     yield warning("address-families-mixed", message, names[0], hint=hint)
 
 

@@ -169,8 +169,9 @@ def _announce_advice(bus: BusView, gaps: Sequence[Gap]) -> tuple[str, tuple[str,
     who = each_node_or_names(bus, names)
     if all(_can_announce_reached_ip(bus, name, suspect_hosts[name]) for name in names):
         commands = config_set_lines({name: {ANNOUNCE_IP: bus.views[name].ip} for name in names})
-        return f"make {who} announce the address that clusterboot used, also in the config file", commands
-    advice = f"set {ANNOUNCE_IP} (and -port, -bus-port) on {who} to an address that all nodes can reach"
+        advice = f"make {who} announce the address that clusterboot used, which must be a fixed one"
+        return f"{advice}, also in the config file", commands
+    advice = f"set {ANNOUNCE_IP} (and -port, -bus-port) on {who} to a fixed address that all nodes can reach"
     return f"{advice}, and set 'announce' in the topology to match", ()
 
 

@@ -61,9 +61,9 @@ def loopback_problem(bus: BusView, gap: Gap, evidence: Evidence) -> Problem:
     if announced_name and not is_mapped:
         entry = f"{{host: {host}, port: {bus.nodes[view.name].port}, announce: {{host: IP}}}}"
         advice = (
-            f"set announce.host for each node in the topology, as in {entry}, where IP is the address of "
-            f"{announced_name} as the nodes resolve it. The bus ports must be published there, and clients "
-            "must resolve that name"
+            f"set announce.host for each node in the topology, as in {entry}, where IP is the fixed address "
+            f"of {announced_name} as the nodes resolve it. The bus ports must be published there, and "
+            "clients must resolve that name"
         )
     else:
         advice = host_address_advice(view, other_ports=is_mapped)

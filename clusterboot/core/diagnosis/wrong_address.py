@@ -30,14 +30,20 @@ from clusterboot.core.diagnosis.gap_problems import (
     open_ports_step,
     symptom_text,
 )
-from clusterboot.core.nodes.addressing import ANNOUNCE_BUS_PORT, ANNOUNCE_IP, ANNOUNCE_PORT, PUBLISH_BUS_PORTS
+from clusterboot.core.nodes.addressing import (
+    ANNOUNCE_BUS_PORT,
+    ANNOUNCE_IP,
+    ANNOUNCE_PORT,
+    MUST_BE_FIXED,
+    PUBLISH_BUS_PORTS,
+)
 from clusterboot.core.nodes.ports import bus_has_tls, default_bus_port
 from clusterboot.core.nodes.views import View, group_pairs, to_int
 from clusterboot.core.safety.held_syncs import unheld_nodes
 from clusterboot.core.safety.newer_replicas import promote_remedy
 from clusterboot.errors import Lasting, Problem, Remedy, Urgency, join_steps
 
-_ANNOUNCE_HINT = "make each node announce its address, both at runtime and in its config file"
+_ANNOUNCE_HINT = f"make each node announce its address, also in its config file ({MUST_BE_FIXED})"
 
 
 def unexpected_sources(bus: BusView, gap: Gap, evidence: Evidence) -> set[str]:
@@ -170,7 +176,7 @@ def mapped_port_problem(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -
         f"{inflect('it announces', names)}: {symptom_text(gaps, evidence)}. However, clusterboot "
         f"reached {join_reached_addresses(bus, names)}, which is typical of published container ports.",
         names[0],
-        hint=f"{_ANNOUNCE_HINT} (before Redis 7.0, restart the node afterward); {evidence.rerun}",
+        hint=f"{_ANNOUNCE_HINT}. Before Redis 7.0, restart the node afterward; {evidence.rerun}",
         server_steps=PUBLISH_BUS_PORTS,
         commands=config_set_lines(settings),
         lasting=Lasting.UNTIL_FIXED,

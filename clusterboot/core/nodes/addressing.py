@@ -35,7 +35,11 @@ _MAX_ANNOUNCED_LENGTH = 45
 
 _PERSIST_HINT = "and update the config files to match, then rerun the same command"
 PUBLISH_BUS_PORTS = "also publish the bus ports, each as client port + 10000"
+# Every hint that pins an IP address says this. If a node comes back at another address and still announces
+# the old one, clients cannot reach it, and nothing fails over.
+MUST_BE_FIXED = "the IP address must be a fixed one"
 _ANNOUNCE_HINT = f"make each node announce its own address, {_PERSIST_HINT}"
+_ANNOUNCE_IP_HINT = f"make each node announce its own address ({MUST_BE_FIXED}), {_PERSIST_HINT}"
 
 
 def meet_address(node: Node, view: View | None) -> tuple[str, int, int | None]:
@@ -124,13 +128,14 @@ def _announce_refusals(node: Node, announce: Announce, view: View) -> Iterator[P
         announced_text = ", ".join(f"{value} as {setting}" for setting, value in wrong.items())
         expected_text = ", ".join(str(expected[setting]) for setting in wrong)
         settings = {setting_name(setting, view): expected[setting] for setting in wrong}
+        caveat = f"; {MUST_BE_FIXED}" if ANNOUNCE_IP in wrong and is_ip_address(announce.host) else ""
         yield refusal(
             "announce-contradiction",
             f"{node.name} announces {announced_text}, but the topology says {expected_text}. "
             "The node's setting wins.",
             node.name,
-            hint=f"make {node.name} announce the topology's address (also in its config file), or correct "
-            "'announce' in the topology",
+            hint=f"make {node.name} announce the topology's address (also in its config file{caveat}), or "
+            "correct 'announce' in the topology",
             commands=config_set_lines({node.name: settings}),
         )
 
@@ -341,11 +346,12 @@ def _unique_address_remedy(nodes: Sequence[Node], settings: Sequence[str], views
         command = call_line(ip_settings.keys(), f"CONFIG SET {ENDPOINT_TYPE} ip")  # the names of `nodes`
         return {"hint": hint, "commands": (command,)}
     if settings[0] == _CLIENT_IP:
-        return {"hint": f"give each node its own {_CLIENT_IP} or its own client port, {_PERSIST_HINT}"}
+        own_address = f"its own client port or its own {_CLIENT_IP} ({MUST_BE_FIXED})"
+        return {"hint": f"give each node {own_address}, {_PERSIST_HINT}"}
     reached_ips = {views[node.name].ip for node in nodes}
     have_distinct_ips = len(reached_ips) == len(nodes)
     if view.config.get(ANNOUNCE_IP) and have_distinct_ips:
-        return {"hint": _ANNOUNCE_HINT, "commands": config_set_lines(ip_settings)}
+        return {"hint": _ANNOUNCE_IP_HINT, "commands": config_set_lines(ip_settings)}
     port_settings = {node.name: _corrected_ports(node, settings, views) for node in nodes}
     if any(port_settings.values()):
         return {"hint": _ANNOUNCE_HINT, "commands": config_set_lines(port_settings)}
@@ -353,7 +359,7 @@ def _unique_address_remedy(nodes: Sequence[Node], settings: Sequence[str], views
         # The nodes are reached through published ports, as with containers.
         published = {node.name: ip_settings[node.name] | _topology_ports(node) for node in nodes}
         commands = config_set_lines(published)
-        return {"hint": _ANNOUNCE_HINT, "commands": commands, "server_steps": PUBLISH_BUS_PORTS}
+        return {"hint": _ANNOUNCE_IP_HINT, "commands": commands, "server_steps": PUBLISH_BUS_PORTS}
     advice = host_address_advice(view, other_ports=True)
     return {"hint": f"{loopback_cause(view.ip)}, so {advice}; then rerun the same command"}
 
@@ -372,7 +378,7 @@ def host_address_advice(view: View, *, other_ports: bool) -> str:
     # The ports come first, because nodes that announce an address where they do not listen lose their links.
     advice = (
         "make each node's client and bus ports reachable at its host's network address (published ports, or "
-        f"'bind'). Set {ANNOUNCE_IP} to that address, also in the configuration"
+        f"'bind'). Set {ANNOUNCE_IP} to that address, which must be a fixed one, also in the configuration"
     )
     if not other_ports:
         return advice

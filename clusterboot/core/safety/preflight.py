@@ -386,7 +386,10 @@ def loopback_refusals(topology: Topology, meets: Iterable[Meet], views: Views) -
         hosts[node.name] = host
     # If every node has a loopback address, `remote` is None, and no MEET is refused.
     remote = next((name for name, host in hosts.items() if not is_loopback_address(host)), None)
-    hint = "list it at an address that all nodes can reach, or set cluster-announce-ip and 'announce' for it"
+    hint = (
+        "list it at an address that all nodes can reach, or set cluster-announce-ip and 'announce' for it "
+        f"({addressing.MUST_BE_FIXED})"
+    )
     problems = []
     for meet in meets:
         if remote is not None and is_loopback_address(meet.host):

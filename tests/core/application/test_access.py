@@ -31,7 +31,7 @@ def check(views, top=SIX, reachable=(), direct="abcdef"):
     return [*address_warnings(find_redirects(top, views), reachable, direct)]
 
 
-@pytest.mark.parametrize("listers", ["acdef", "b", "f"])
+@pytest.mark.parametrize("listers", ["acdef", "f"])
 @pytest.mark.parametrize(
     ("change", "fault", "setting"),
     [
@@ -47,6 +47,30 @@ def test_any_node_may_give_out_the_wrong_address(listers, change, fault, setting
     assert problem.commands == (
         f"clusterboot call TOPOLOGY --node b -- CONFIG SET cluster-announce-{setting}",
     )
+    assert ("the IP address must be a fixed one" in problem.hint) == setting.startswith("ip")
+
+
+@pytest.mark.parametrize("ip", ["172.17.0.2", "127.0.0.1", ""])
+@pytest.mark.parametrize(("bus_port", "arguments"), [(17002, "7002"), (9002, "7002 9002")])
+def test_a_node_that_alone_lists_its_former_address_gets_a_meet(ip, bus_port, arguments):
+    [problem] = check(listing("b", ip=ip, bus_port=bus_port))
+    assert (problem.code, problem.node) == ("address-unusable", "b")
+    assert problem.hint == "a node lists itself at its former address until a peer sends it a MEET, so run:"
+    assert problem.commands == (f"clusterboot call TOPOLOGY --node a -- CLUSTER MEET 10.0.0.1 {arguments}",)
+
+
+def test_a_meet_is_advised_only_where_it_helps_and_never_from_a_node_outside_the_cluster():
+    stale = listing("b", ip="172.17.0.2")
+    [behind_nat] = check(stale, direct="")
+    [announcing] = check(configured(stale, b={"cluster-announce-ip": "10.0.0.1"}))
+    [shared_with_a_peer] = check(listing("bf", ip="172.17.0.2"))
+    for problem in (behind_nat, announcing, shared_with_a_peer):
+        assert "MEET" not in str(problem.commands)
+        assert "fixed" in problem.hint
+    views = build(SIX, "b:0-16383", "bcdef").views()
+    peers = (peer._replace(ip="172.17.0.2") if peer.myself else peer for peer in views["b"].peers)
+    [problem] = check(views.with_views({"b": replace(views["b"], peers=tuple(peers))}))
+    assert problem.commands == ("clusterboot call TOPOLOGY --node c -- CLUSTER MEET 10.0.0.1 7002",)
 
 
 def test_no_command_announces_an_address_at_which_the_bus_would_break():

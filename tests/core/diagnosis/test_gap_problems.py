@@ -92,7 +92,8 @@ def test_the_commands_that_correct_announced_addresses_include_the_hub() -> None
     [problem] = problems_of(announcing_inner_addresses(lonely_hub(3)), met=[("a", "b"), ("a", "c")])
     assert problem.message.startswith("a cannot reach b at 10.0.0.2:16379, the address that it announces")
     assert problem.advice == (
-        "make each node announce the address that clusterboot used, also in the config file (or, if 10.0.0.2 "
+        "make each node announce the address that clusterboot used, which must be a fixed one, "
+        "also in the config file (or, if 10.0.0.2 "
         "is correct, open the bus port (TCP 16379) between all nodes, in both directions); then rerun the "
         "same command"
     )

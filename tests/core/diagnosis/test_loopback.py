@@ -35,7 +35,8 @@ def test_the_step_is_to_announce_the_address_of_the_host(announced):
     )
     assert problem.hint == (
         "make each node's client and bus ports reachable at its host's network address (published ports, or "
-        "'bind'). Set cluster-announce-ip to that address, also in the configuration; then rerun the same "
+        "'bind'). Set cluster-announce-ip to that address, "
+        "which must be a fixed one, also in the configuration; then rerun the same "
         "command"
     )
     assert problem.commands == (), "no address is guessed"
@@ -45,7 +46,8 @@ def test_for_an_announced_name_the_step_is_in_the_topology():
     [problem] = problems_of(at_loopback(announced="host.docker.internal"))
     assert problem.hint == (
         "set announce.host for each node in the topology, as in {host: 127.0.0.2, port: 6379, "
-        "announce: {host: IP}}, where IP is the address of host.docker.internal as the nodes resolve it. "
+        "announce: {host: IP}}, where IP is the fixed "
+        "address of host.docker.internal as the nodes resolve it. "
         "The bus ports must be published there, and clients must resolve that name; then rerun the same "
         "command"
     )
