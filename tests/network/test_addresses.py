@@ -1,9 +1,16 @@
-"""Nodes behind NAT, and topologies that mix loopback and other addresses."""
+"""Nodes behind NAT, nodes that move, and topologies that mix loopback and other addresses."""
 
 from __future__ import annotations
 
+import shlex
+from pathlib import Path
+
+import pytest
+
 from tests.conftest import need
+from tests.harness.marked import wait_until
 from tests.harness.netns import Hosts
+from tests.servers.pool import problems
 
 PORT, BUS = 30001, 31999
 PUBLIC = [f"198.51.100.{index + 1}" for index in range(4)]  # TEST-NET-2, not assigned to anyone
@@ -59,3 +66,69 @@ def test_among_other_addresses_only_the_first_one_may_be_loopback() -> None:
         for command in ("up", "status"):
             hosts.clusterboot(command, file, host=0)
         assert hosts.why_not_ready() is None
+
+
+def hosts_for_clients(hosts: Hosts, index: int) -> set[str]:
+    return {node[0] for _first, _last, *nodes in hosts.call(index, "CLUSTER", "SLOTS") for node in nodes}
+
+
+def address_hints(hosts: Hosts) -> list[str]:
+    status = hosts.clusterboot("status", hosts.file(replicas=1), "--wait", "60", "-o", "json")
+    warnings = problems(status, "warnings", "address-unusable")
+    return [command for warning in warnings for command in warning["commands"]]
+
+
+# Valkey 8 caches its reply to CLUSTER SLOTS.
+@pytest.mark.parametrize("kind", ["redis62", "redis810", "valkey80", "valkey91"])
+def test_the_hint_for_a_node_that_has_moved_corrects_it_and_survives_its_next_move(kind: str) -> None:
+    with Hosts(need(kind), 6, node_timeout=5000) as hosts:
+        hosts.clusterboot("up", hosts.file(replicas=1))
+        for moved, new_ip in ((5, "10.213.0.21"), (0, "10.213.0.22"), (0, "10.213.0.23")):
+            hosts.kill(moved)
+            hosts.ips[moved] = new_ip
+            hosts.move(moved, new_ip)
+            hosts.restart(moved)
+            [command] = address_hints(hosts)
+            assert command.endswith(f" -- CLUSTER MEET {new_ip} 6379")
+            assert hosts.call(moved, "CLUSTER", "SLOTS")  # fills the cache
+            hosts.clusterboot(*shlex.split(command)[1:])
+            wait_until(lambda: not address_hints(hosts), "the warning is gone")
+            assert hosts_for_clients(hosts, moved) <= set(hosts.ips)
+
+
+def test_nodes_that_give_clients_one_address_can_be_read_from_that_address() -> None:
+    """As with NodePorts: a fourth host forwards one port to each node, and all nodes have one bus port."""
+    balancer = "10.213.0.4"
+    extra = {
+        index: [
+            "--cluster-announce-client-ipv4",
+            balancer,
+            "--cluster-announce-client-port",
+            str(PORT + index),
+        ]
+        for index in range(3)
+    }
+    with Hosts(need("valkey91"), 4, extra=extra) as hosts:
+        with hosts.inside(3):
+            Path("/proc/sys/net/ipv4/ip_forward").write_text("1")
+        hosts.nft(
+            3,
+            "add table ip nat",
+            "add chain ip nat in { type nat hook prerouting priority -100; }",
+            "add chain ip nat out { type nat hook postrouting priority 100; }",
+            *(
+                f"add rule ip nat in tcp dport {PORT + index} dnat to {hosts.addresses[index]}"
+                for index in range(3)
+            ),
+            "add rule ip nat out masquerade",
+        )
+        hosts.clusterboot("up", hosts.file(nodes=hosts.addresses[:3]))
+        seed = f"{balancer}:{PORT}"
+        assert hosts.clusterboot("status", seed, "--wait", "30", "-o", "json").codes("warnings") == []
+        hosts.clusterboot("init", "found.yaml", "--from", seed)
+        hosts.clusterboot("status", "found.yaml", "--strict")
+        hosts.clusterboot("up", "found.yaml", "--rebalance", "--dry-run", "--exit-code")
+        hosts.kill(1)
+        hosts.kill(2)
+        reasons = hosts.clusterboot("status", seed, "-o", "json", exit=5).named("reasons")
+        assert ("connection-refused", f"{balancer}:{PORT + 1}", None) in reasons

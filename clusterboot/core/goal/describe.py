@@ -44,6 +44,7 @@ def describe_cluster(
     even if they are evenly distributed.
     """
     members, gone = _member_lines(answers)
+    members = _without_shared_bus_ports(members)
     nodes = {id_: _member_as_node(peer, answers.get(id_)) for id_, peer in members.items()}
     nodes = _with_zones_behind_nat(nodes, local_ips)
     by_address = sorted(nodes, key=lambda id_: (nodes[id_].host, nodes[id_].port))
@@ -212,6 +213,20 @@ def _member_lines(answers: Answers) -> tuple[dict[str, Peer], list[str]]:
     for id_ in gone:
         del members[id_]
     return members, gone
+
+
+def _without_shared_bus_ports(members: Mapping[str, Peer]) -> dict[str, Peer]:
+    """Return the lines, with the bus port unknown wherever several lines have the same bus address.
+
+    Such a line joins an address for clients (cluster-announce-client-ipv4), such as that of a load balancer,
+    with the bus port at another address.
+    """
+    counts = Counter((peer.ip, peer.bus_port) for peer in members.values())
+    lines = {}
+    for id_, peer in members.items():
+        is_shared = counts[peer.ip, peer.bus_port] > 1
+        lines[id_] = peer._replace(bus_port=0) if is_shared else peer
+    return lines
 
 
 def _reliability(line: Peer) -> tuple[bool, bool, bool, int]:

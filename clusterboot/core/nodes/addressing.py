@@ -290,9 +290,12 @@ def _public_addresses(node: Node, view: View) -> Iterator[_Address]:
         hosts = (view.ip, "")  # its own line does not show the address for other nodes
     else:
         hosts = (view.ip, me.ip)
-    if port:
+    # Peers know such a member by the source address of its packets. Behind a load balancer for clients, that
+    # is not the address that clusterboot reached.
+    is_host_unknown = shows_client_address and not host and len(view.peers) > 1
+    if port and not is_host_unknown:
         yield _Address(setting=ANNOUNCE_PORT, hosts=hosts, port=port)
-    if bus_port:
+    if bus_port and not is_host_unknown:
         yield _Address(setting=ANNOUNCE_BUS_PORT, hosts=hosts, port=bus_port)
     if shows_client_address:
         yield _Address(setting=_CLIENT_IP, hosts=(me.ip, me.ip), port=me.port)

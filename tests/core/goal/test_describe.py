@@ -334,3 +334,15 @@ def test_a_dead_former_primary_is_listed_in_the_shard_that_had_the_election():
     world["p1"].primary = "r1-0"
     world["p1"].flags = frozenset()
     assert_nothing_to_do(topology, world)
+
+
+@pytest.mark.parametrize("answering", [["a", "b", "c"], ["a"]])
+def test_a_bus_port_that_all_nodes_seem_to_share_is_left_out(answering: list[str]) -> None:
+    """The lines of Valkey join a load balancer's address with the bus port at the node's own address."""
+    parts = split_by_weight(ALL_SLOTS, [1.0] * 3)
+    world = cluster(*(Server(name, slots=part) for name, part in zip("abc", parts, strict=True)))
+    replies = {}
+    for id_, (address, view) in answers(world, answering).items():
+        peers = tuple(peer._replace(bus_port=16379) for peer in view.peers)
+        replies[id_] = (address, replace(view, peers=peers))
+    assert [node.bus_port for node in written(describe_cluster(replies)).nodes] == [None] * 3
