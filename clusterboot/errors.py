@@ -128,7 +128,7 @@ class Lasting(Enum):
     TRANSIENT = auto()
     # It may clear on its own, when a sync finishes, gossip arrives or a node comes back.
     MAY_CLEAR = auto()
-    # Only `up` corrects it.
+    # Only `up` corrects it, or another program that forms the cluster.
     UNTIL_UP = auto()
     # It is probably permanent, but a run waits a while to be sure. For example, the network rules for new
     # containers may take effect a few seconds after the containers start.

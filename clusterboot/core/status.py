@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
 
@@ -32,7 +32,7 @@ from clusterboot.core.nodes.views import Views, to_int
 from clusterboot.core.observe.client_access import access_warnings
 from clusterboot.core.observe.closer_look import RECHECK_SECONDS, examine_closely, find_urgent_problems
 from clusterboot.core.observe.investigate import find_reasons
-from clusterboot.core.observe.look import Look, end_of_waiting, look_at
+from clusterboot.core.observe.look import Look, awaits_nodes, end_of_waiting, look_at
 from clusterboot.core.observe.members import find_members
 from clusterboot.core.observe.response_times import time_nodes
 from clusterboot.core.observe.setups import setup_warnings
@@ -53,6 +53,9 @@ from clusterboot.wire.ask import Asker, now
 # The time between two looks with `wait`.
 _POLL_SECONDS = 0.2
 
+Rediscover = Callable[[Asker], Awaitable[Topology]]
+"""Returns the topology of a cluster that is known only by one address, with its current members."""
+
 
 async def status(
     topology: Topology,
@@ -65,12 +68,16 @@ async def status(
     timed: bool = False,
     for_clients: bool = False,
     watching: bool = False,
+    rediscover: Rediscover | None = None,
 ) -> StatusResult:
     """Look at every node and judge the replies. Changes nothing and never raises.
 
     With `wait`, polls for up to that many seconds until the cluster is Ready or a problem is certain to
     persist. A node counts as away if it has not sent all its replies after `seconds` seconds. Finding the
     reasons takes up to another 1.5 s, and checking a suspected clone another second.
+
+    If the user has given an address instead of a file, the members may change during the wait: a cluster
+    forms, or a node comes back at another address. `rediscover` then finds them before each further look.
 
     An earlier version of clusterboot may have left nodes lowered. `recorded` has the original settings of
     those nodes (see `borrowed.with_marks`).
@@ -85,15 +92,17 @@ async def status(
     report(Phase("look", count_of(len(topology.nodes), "node")))
     # This sets no time limit. It only measures how long the cluster has made no progress.
     progress = Deadline(bounded=False, long_pause=LONG_PAUSE_SECONDS)
+    give_up_after = math.inf
     while True:
-        wait_left = max(0.0, wait_until - now())
+        # A node that is away may never answer at the same address again, so do not wait for it there.
+        wait_left = 0.0 if rediscover else max(0.0, wait_until - now())
         look = await look_at(fleet, topology.names, until=until, wait=wait_left, report=report)
         result, views = await _result_of_look(topology, fleet, until, look, recorded or {}, for_clients)
         verdict = result.verdict
         progress.note_progress(verdict.links, verdict.ready_count)
-        give_up_after = seconds_to_confirm_any(verdict.reasons)
         if give_up_after == math.inf:
-            progress.note_progress()  # every reason may still clear, so this time does not count as idle
+            progress.note_progress()  # until this look, every reason could clear, so that time was not idle
+        give_up_after = math.inf if awaits_nodes(look) else seconds_to_confirm_any(verdict.reasons)
         node_failures = (reason for reason in verdict.reasons if reason.exit is Exit.NODE)
         permanent = any(reason.cause not in Cause.MAY_CLEAR for reason in node_failures)
         stalled = progress.idle_seconds >= give_up_after
@@ -103,6 +112,11 @@ async def status(
         reason_text = verdict.reasons[0].message.removesuffix(".")
         report(Note(f"waiting: {reason_text}"))
         await asyncio.sleep(_POLL_SECONDS)
+        if rediscover:
+            try:
+                topology = await _current_topology(fleet, rediscover, topology, wait_until)
+            except TimeoutError:
+                break
     if for_clients:
         result = await _with_application_warnings(result, fleet, views, until)
     faults = (*result.verdict.reasons, *faults_among(result.warnings))
@@ -112,6 +126,18 @@ async def status(
         members_look = look._replace(views=views)
         result = await _with_activity(result, fleet, members_look, until)
     return result
+
+
+async def _current_topology(fleet: Asker, rediscover: Rediscover, last: Topology, until: float) -> Topology:
+    """Return the topology with the current members, and connect them. Raises TimeoutError at `until`."""
+    try:
+        async with asyncio.timeout_at(until):
+            topology = await rediscover(fleet)
+        for node in topology.nodes:
+            fleet.add(node)
+    except ClusterbootError:
+        return last  # the given node is down or was reset, which the look at the last members will show
+    return topology
 
 
 async def _result_of_look(

@@ -10,6 +10,7 @@ from clusterboot.runner.access import Access, open_fleet
 
 if TYPE_CHECKING:
     from clusterboot.core.results import StatusResult
+    from clusterboot.core.status import Rediscover
     from clusterboot.events import Reporter
     from clusterboot.wire.client import Fleet
     from clusterboot.wire.traffic import OnExchange
@@ -19,7 +20,7 @@ class StatusReader:
     """Looks at all nodes of a cluster.
 
     With `for_clients`, it also checks for problems that only applications would notice. `watching` means that
-    the look is repeated every few seconds.
+    the look is repeated every few seconds. For `rediscover`, see `core/status`.
     """
 
     def __init__(
@@ -28,11 +29,13 @@ class StatusReader:
         *,
         for_clients: bool = True,
         watching: bool = False,
+        rediscover: Rediscover | None = None,
         on_exchange: OnExchange | None = None,
     ) -> None:
         self.access = access
         self._for_clients = for_clients
         self._watching = watching
+        self._rediscover = rediscover
         self._on_exchange = on_exchange
         self._lowered_settings = records.lowered_settings(access.topology)
 
@@ -57,6 +60,7 @@ class StatusReader:
             timed=True,
             for_clients=self._for_clients,
             watching=self._watching,
+            rediscover=self._rediscover,
         )
         reasons = self.access.with_heal_advice(result.verdict.reasons)
         verdict = result.verdict._replace(reasons=reasons)

@@ -6,8 +6,8 @@ For a standalone server, it explains how to turn the server into a cluster.
 from __future__ import annotations
 
 import shlex
-from collections.abc import AsyncGenerator
-from contextlib import aclosing, nullcontext
+from collections.abc import AsyncGenerator, Iterator
+from contextlib import aclosing, contextmanager, nullcontext
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -26,8 +26,10 @@ from clusterboot.runner.access import Access, open_fleet
 from clusterboot.runner.file_or_address import is_node_address
 
 if TYPE_CHECKING:
+    from clusterboot.cli.cluster_at_address import ClusterAtAddress
     from clusterboot.cli.node_arguments import Login
     from clusterboot.core.results import StandaloneResult, StatusResult
+    from clusterboot.events import Reporter
     from clusterboot.runner.status import StatusReader
     from clusterboot.wire.client import Fleet
 
@@ -101,19 +103,29 @@ def status(
     login = Login(username, password_env)
     by_address = is_node_address(file)
     _check_login(login, options, by_address=by_address)
+    rediscover = None
     if by_address:
+        from clusterboot.cli.cluster_at_address import ClusterAtAddress
+
         address = str(file).replace(":/", "://")  # Path keeps only one of a URL's two slashes
-        discovered = _discover(shell, address, options, login)
+        cluster = ClusterAtAddress(address, login)
+        discovered = _discover(shell, cluster, options)
         if not isinstance(discovered, Access):  # the server is not a cluster node
             return _print_standalone(shell, discovered)
         access = discovered
+        rediscover = cluster.topology
+        wait = max(0.0, wait - access.deadline.elapsed)  # discovering has used a part of it
     else:
         access = load_access(file, options)
     # `for_clients` adds checks for problems that only applications notice. Skip these checks for the text
     # output of --watch, which does not show their warnings.
     shows_client_warnings = shell.json or not watch
     reader = StatusReader(
-        access, for_clients=shows_client_warnings, watching=watch, on_exchange=shell.on_exchange
+        access,
+        for_clients=shows_client_warnings,
+        watching=watch,
+        rediscover=rediscover,
+        on_exchange=shell.on_exchange,
     )
     if watch:
         results = _look_forever(shell, reader, options)
@@ -169,13 +181,19 @@ def _print_result(shell: Shell, result: StatusResult, *, strict: bool) -> Exit:
 
 
 async def _look_once(shell: Shell, reader: StatusReader, seconds: float, wait: float = 0.0) -> StatusResult:
-    """Connect and poll the nodes. If a signal interrupts --wait, the error says what was still awaited."""
+    with _progress_of_wait(shell, wait) as report:
+        return await reader.connect_and_look(seconds, wait, report)
+
+
+@contextmanager
+def _progress_of_wait(shell: Shell, wait: float) -> Iterator[Reporter]:
+    """Yield a reporter. If a signal interrupts the block, the error says what was still awaited."""
     import asyncio
 
     quiet = shell.quiet or shell.check or wait == 0  # only a wait has progress to show
     with render.live.reporter(shell.console(stderr=True), quiet=quiet, groups=True) as report:
         try:
-            return await reader.connect_and_look(seconds, wait, report)
+            yield report
         except asyncio.CancelledError:
             stopped = Interrupted()
             stopped.activity = report.note
@@ -247,32 +265,24 @@ def _check_login(login: Login, options: ConnectOptions, *, by_address: bool) -> 
         raise usage_error("--username needs a password.", "add --password-env or --ask-pass")
 
 
-def _discover(shell: Shell, source: str, options: ConnectOptions, login: Login) -> Access | StandaloneResult:
+def _discover(shell: Shell, cluster: ClusterAtAddress, options: ConnectOptions) -> Access | StandaloneResult:
     """Discover a whole cluster from one member, or return a report if the server is not a cluster node."""
-    from clusterboot.cli.node_arguments import load_generated, parse_nodes, reword_for_options
-    from clusterboot.core.goal.describe import describe_cluster
-    from clusterboot.core.observe.discovery import discover, read_local_ips
+    from clusterboot.cli.node_arguments import reword_for_options
     from clusterboot.core.observe.standalone_server import examine_server
-    from clusterboot.topology import Auth, Topology
-    from clusterboot.topology.writer import live_cluster_yaml
+    from clusterboot.topology import Topology
 
-    seed, *others = parse_nodes([source])
-    if others:
-        raise usage_error("'status' accepts only one address.", "give one node; it will find the rest")
-    auth = None if login.password_env is None else Auth(password_env=login.password_env)
-    seed_topology = Topology(nodes=(seed._replace(auth=auth),))
+    login = cluster.login
+    seed_topology = Topology(nodes=(cluster.seed,))
 
-    async def look(access: Access, fleet: Fleet) -> Topology:
-        answers = await discover(seed, fleet, access.deadline.remaining(), wait=options.wait)
-        return describe_cluster(answers, await read_local_ips(fleet, answers))
+    async def find_members(access: Access, fleet: Fleet) -> Topology:
+        with _progress_of_wait(shell, options.wait) as report:
+            return await cluster.topology(fleet, access.deadline.remaining(), options.wait, report)
 
     try:
         with reword_for_options(_HINTS):
             seed_access = read_node_access(seed_topology, login.username, options)
-            look_from_seed = partial(look, seed_access)
-            described = process.run_async(
-                seed_access.with_fleet(look_from_seed, on_exchange=shell.on_exchange)
-            )
+            from_seed = partial(find_members, seed_access)
+            topology = process.run_async(seed_access.with_fleet(from_seed, on_exchange=shell.on_exchange))
     except NodeFailed as error:  # `read_node_access` contacts no node, so `seed_access` is already set
         problem = error.problems[0]
         # If `migrate` has fenced a standalone server, the problem names the fence instead.
@@ -284,16 +294,6 @@ def _discover(shell: Shell, source: str, options: ConnectOptions, login: Login) 
         login_flags = login.flags() if login.password_env else ""
         examine_seed = partial(examine_server, seed_topology, login=login_flags, ask_pass=options.ask_pass)
         return process.run_async(seed_access.with_fleet(examine_seed, on_exchange=shell.on_exchange))
-    # Build the topology that 'init --from' would write, so that the usual topology rules apply and hints can
-    # name the password variable.
-    auth_in_file = auth._replace(username=login.username) if auth else None
-    text = live_cluster_yaml(described, source, auth_in_file)
-    topology = load_generated(text, source)
-    # The user has no file, so a line and column would point nowhere.
-    warnings = tuple(problem._replace(location=None) for problem in topology.warnings)
-    # The other warnings of `described` are about writing a file. The look reports those members itself.
-    notes = tuple(problem for problem in described.warnings if problem.kind is Kind.NOTE)
-    topology = topology._replace(warnings=warnings + notes)
     # The seed's login is the only one known, so use it for every node.
-    credentials = {node.name: seed_access.credentials[seed.name] for node in topology.all_nodes}
+    credentials = {node.name: seed_access.credentials[cluster.seed.name] for node in topology.all_nodes}
     return Access(topology, credentials, seed_access.deadline)

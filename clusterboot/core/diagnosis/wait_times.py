@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from math import inf
 
-from clusterboot.errors import Exit, Lasting, Problem
+from clusterboot.errors import Lasting, Problem
 
 # For each kind of problem, how many seconds it must stay unchanged before it counts as persistent.
 # For comparison, a replica retries its connection every second. By default, a kind without an entry never
@@ -24,15 +24,10 @@ def seconds_to_confirm_all(reasons: Iterable[Problem], meet_retry: float = 0.0) 
     return max((seconds.get(reason.lasting, inf) for reason in reasons), default=inf)
 
 
-def seconds_to_confirm_any(reasons: Sequence[Problem]) -> float:
+def seconds_to_confirm_any(reasons: Iterable[Problem]) -> float:
     """Return how many seconds must pass without change before at least one reason counts as persistent.
 
     After that time, the cluster will not become Ready on its own. Returns inf if every reason may clear.
+    That includes the reasons that need `up`, because another program may be forming the cluster.
     """
-    # A problem that needs `up` counts as persistent only if all nodes are reachable. While a node is
-    # unreachable, such a problem may still clear, because another node may take over.
-    has_unreachable_node = any(reason.exit is Exit.NODE for reason in reasons)
-    seconds = dict(_CONFIRM_SECONDS)
-    if not has_unreachable_node:
-        seconds[Lasting.UNTIL_UP] = seconds[Lasting.UNTIL_FIXED]
-    return min((seconds.get(reason.lasting, inf) for reason in reasons), default=inf)
+    return min((_CONFIRM_SECONDS.get(reason.lasting, inf) for reason in reasons), default=inf)

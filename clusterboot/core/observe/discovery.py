@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import shlex
 from collections.abc import Container, Iterable, Sequence
 
@@ -10,21 +11,26 @@ from clusterboot.base.command_lines import UP
 from clusterboot.core.goal.describe import Answers
 from clusterboot.core.nodes.views import Peer, View
 from clusterboot.core.observe.local_addresses import read_local_addresses
-from clusterboot.core.observe.look import look_at
+from clusterboot.core.observe.look import end_of_waiting, look_at
 from clusterboot.errors import NodeFailed, Problem
+from clusterboot.events import Note, Reporter
 from clusterboot.topology import Node
 from clusterboot.wire.ask import Asker, now
 
+# The time between two looks at a seed that has yet to become part of a cluster.
+_POLL_SECONDS = 0.2
 
-async def discover(seed: Node, fleet: Asker, seconds: float, *, wait: float = 0.0) -> Answers:
+
+async def discover(
+    seed: Node, fleet: Asker, seconds: float, *, wait: float = 0.0, report: Reporter = lambda event: None
+) -> Answers:
     """Return the members of `seed`'s cluster that answer within `seconds`.
 
-    Waits up to `wait` seconds for `seed` to become usable, and raises NodeFailed if it does not. `fleet` must
-    already contain `seed`.
+    Waits up to `wait` seconds for `seed` to become usable, and to know any slots. Raises NodeFailed if it is
+    still unusable then, or in no cluster. `fleet` must already contain `seed`.
     """
     until = now() + seconds
-    look = await look_at(fleet, [seed.name], until=until, wait=wait)
-    seed_view = look.all_views[seed.name]
+    seed_view = await _wait_for_slots(seed.name, fleet, until, wait, report)
     is_alone = len(seed_view.peers) == 1  # it lists only itself
     if is_alone and not seed_view.me.slots:
         message = f"{seed.name} is not part of a cluster: it knows no other nodes and has no slots."
@@ -34,6 +40,22 @@ async def discover(seed: Node, fleet: Asker, seconds: float, *, wait: float = 0.
     answers, _silent = await reach_members(fleet, seed.host, [seed_view], until=until)
     # Include the seed itself, because it may be reachable only at the address that was given.
     return {seed_view.id: (Endpoint(seed.host, seed.port), seed_view), **answers}
+
+
+async def _wait_for_slots(name: str, fleet: Asker, until: float, wait: float, report: Reporter) -> View:
+    """Return the seed's view once it lists any slots, or once the wait is over.
+
+    Having peers is not enough. Some programs join the nodes first, and assign the slots afterward.
+    """
+    wait_until = end_of_waiting(wait, until)
+    while True:
+        wait_left = max(0.0, wait_until - now())
+        look = await look_at(fleet, [name], until=until, wait=wait_left, report=report)
+        view = look.all_views[name]
+        if any(line.slots for line in view.peers) or now() + _POLL_SECONDS >= wait_until:
+            return view
+        report(Note(f"waiting: {name} is not part of a cluster that has slots"))
+        await asyncio.sleep(_POLL_SECONDS)
 
 
 async def read_local_ips(fleet: Asker, answers: Answers) -> dict[str, str]:

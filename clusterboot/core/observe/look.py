@@ -114,10 +114,7 @@ async def look_at(
             break
         if while_waiting:
             await while_waiting(look.views)
-        if now() >= wait_end:
-            break
-        urgent = rescue.urgent_problems(look.views, ids={})  # the IDs of the `away` nodes are unknown here
-        if any(problem.lasting is Lasting.RISKS_KEYS for problem in urgent):
+        if now() >= wait_end or _is_losing_keys(look.views):
             break
         away = await _wait_for_any(fleet, away, report, wait_end)
     away_names = (name for name in names if name in away)  # in the order of `names`
@@ -130,6 +127,16 @@ async def look_at(
         waited = now() - start
         temporary = {name: _after_waiting(problem, waited) for name, problem in temporary.items()}
     return look._replace(away=persistent | temporary)  # the persistent problems come first
+
+
+def _is_losing_keys(views: Views) -> bool:
+    urgent = rescue.urgent_problems(views, ids={})  # the IDs of the nodes that are away are unknown here
+    return any(problem.lasting is Lasting.RISKS_KEYS for problem in urgent)
+
+
+def awaits_nodes(look: Look) -> bool:
+    """Whether nodes are away, and `look_at` would keep waiting for them."""
+    return bool(look.away) and _all_temporary(look.away) and not _is_losing_keys(look.views)
 
 
 def _after_waiting(problem: Problem, seconds: float) -> Problem:

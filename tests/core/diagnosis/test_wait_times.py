@@ -8,7 +8,7 @@ from math import inf
 import pytest
 
 from clusterboot.core.diagnosis.wait_times import seconds_to_confirm_all, seconds_to_confirm_any
-from clusterboot.errors import Lasting, node_problem, not_ready, refusal
+from clusterboot.errors import Lasting, not_ready, refusal
 
 PASSES, MAY_PASS, FOR_UP, NETWORK, SETTING, _BY_DESIGN, COSTS_KEYS = Lasting
 reason = partial(not_ready, "x", "a: no.")
@@ -23,8 +23,9 @@ reason = partial(not_ready, "x", "a: no.")
         # A sync finishes eventually, and `up` waits for it even if there are other problems.
         ([SETTING, MAY_PASS], inf, 2),
         ([MAY_PASS], inf, inf),
-        # `up` corrects this.
-        ([FOR_UP], inf, 2),
+        # `up` corrects this, and `status` may be waiting for another program to do so.
+        ([FOR_UP], inf, inf),
+        ([FOR_UP, SETTING], inf, 2),
         ([COSTS_KEYS], 0, 0),
         ([], inf, inf),
     ],
@@ -37,10 +38,9 @@ def test_up_waits_while_any_reason_may_pass_and_status_until_one_stays(
     assert seconds_to_confirm_any(problems) == status
 
 
-def test_a_sync_may_end_and_a_replica_may_take_over() -> None:
+def test_a_sync_may_end() -> None:
     sync = reason(lasting=PASSES)
     assert seconds_to_confirm_all([sync]) == seconds_to_confirm_any([sync]) == inf
-    assert seconds_to_confirm_any([reason(lasting=FOR_UP), node_problem("loading", "a: no.", "a")]) == inf
 
 
 def test_what_up_refuses_does_not_pass() -> None:

@@ -22,6 +22,7 @@ from clusterboot.core.up import up as up_operation
 from clusterboot.errors import Exit, Lasting, NodeFailed, Problem, not_ready, refusal
 from clusterboot.events import Event, Note
 from clusterboot.runner.access import Access, TimeLimits, open_fleet
+from clusterboot.topology import Topology
 from clusterboot.wire import client
 from clusterboot.wire.ask import now
 from clusterboot.wire.replies import Command, Reply
@@ -169,12 +170,12 @@ def test_a_start_that_takes_all_the_time_does_not_blame_the_nodes(monkeypatch: p
     assert play(work).codes == ["name-not-resolved"] * 4
 
 
-def test_status_waits_for_nodes_and_a_moment_for_an_up_that_may_begin_then() -> None:
-    ended = run(Late({"b": [(7, REFUSED)]}), 30, command="status")
+def test_status_waits_for_nodes_and_then_for_another_program_to_join_them() -> None:
+    ended = run(Late({"b": [(2, REFUSED)]}), 8, command="status")
     assert ended.ended.exit is Exit.NOT_READY
     alone = "waiting: the nodes form 4 groups that do not know each other: a | b | c | d"
     assert ended.notes == ["waiting for b: connection refused", alone]
-    assert 9 < ended.seconds < 12
+    assert 7 < ended.seconds < 10
 
 
 async def test_waiting_for_a_node_stops_while_keys_are_being_lost(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -183,6 +184,26 @@ async def test_waiting_for_a_node_stops_while_keys_are_being_lost(monkeypatch: p
     fleet = Late({"b": [(20, REFUSED)]})
     look = await look_at(fleet, NAMES, wait=60, until=FOREVER)
     assert [*look.away] == ["b"]
+
+
+@pytest.mark.parametrize(
+    ("lasting", "least", "most"),
+    [(Lasting.UNTIL_FIXED, 5, 9), (Lasting.RISKS_KEYS, 0, 1)],
+    ids=["a refusal may be due to the missing node", "keys are being lost"],
+)
+def test_status_by_address_waits_for_a_member_as_long_as_with_a_file(
+    lasting: Lasting, least: int, most: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    urgent = refusal("primary-emptied", "a has no data.", "a", lasting=lasting)
+    monkeypatch.setattr(rescue, "urgent_problems", lambda *views, **ids: (urgent,))
+
+    async def rediscover(fleet: object) -> Topology:
+        return TOPOLOGY
+
+    for options in ({}, {"rediscover": rediscover}):
+        fleet = Late({"b": [(4, REFUSED)]})
+        ended = play(lambda report, f=fleet, o=options: status(TOPOLOGY, f, 90, wait=30, report=report, **o))
+        assert least <= ended.seconds < most
 
 
 @pytest.mark.slow
