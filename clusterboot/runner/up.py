@@ -142,6 +142,7 @@ async def _run_connected(
             deadline=job.access.deadline,
             helper=helper,
             wait=job.wait,
+            waits_out_refusals=True,
             mesh_only=job.mesh_only,
             boost=job.boost,
             local=job.local,

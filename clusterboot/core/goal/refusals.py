@@ -21,7 +21,7 @@ from clusterboot.core.plan.placement import declared_primaries
 from clusterboot.core.plan.steps import connected_groups
 from clusterboot.core.safety.fence import fenced_problem, is_fenced
 from clusterboot.core.safety.separate_clusters import join_refusals, outranked_owner_refusals
-from clusterboot.errors import SKIP_REST, Problem, refusal
+from clusterboot.errors import SKIP_REST, Lasting, Problem, refusal
 
 
 def topology_refusals(situation: Situation) -> tuple[tuple[Problem, ...], frozenset[Problem]]:
@@ -214,7 +214,9 @@ def _failing_members(situation: Situation) -> Iterator[Problem]:
         who_reports = with_verb(reporters, "reports")
         message = f"{who_reports} {name} as failing. Nothing is moved while a member may be down."
         hint = "wait until it recovers, or list it under 'retire' if it is gone, then rerun the same command"
-        yield refusal("member-failing", message, reporters[0], peer=name, hint=hint)
+        yield refusal(
+            "member-failing", message, reporters[0], peer=name, hint=hint, lasting=Lasting.MAY_CLEAR
+        )
 
 
 def _too_many_leave(situation: Situation) -> Iterator[Problem]:

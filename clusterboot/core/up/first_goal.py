@@ -16,8 +16,8 @@ from clusterboot.core.nodes.addressing import meet_address
 from clusterboot.core.nodes.borrowed import with_marks
 from clusterboot.core.nodes.views import Views
 from clusterboot.core.observe.clone_search import find_clones
-from clusterboot.core.observe.closer_look import examine_closely, find_urgent_problems
-from clusterboot.core.observe.look import Look, look_at, waiting_note
+from clusterboot.core.observe.closer_look import RECHECK_SECONDS, examine_closely, find_urgent_problems
+from clusterboot.core.observe.look import Look, end_of_waiting, look_at, waiting_note
 from clusterboot.core.observe.members import find_members
 from clusterboot.core.observe.one_family import reach_by_one_family
 from clusterboot.core.safety import preflight, rescue
@@ -27,9 +27,10 @@ from clusterboot.core.up.extra_meets import new_address_meets
 from clusterboot.core.up.for_clients import warn_about_setups
 from clusterboot.core.up.refuse import check_before_changes, check_other_run, warn_of_other_run
 from clusterboot.core.up.run import RETRY_SECONDS, Run, accept_goal, adopt_lowered, goal_for
-from clusterboot.errors import NodeFailed, error_from, raise_problems, warning
-from clusterboot.events import Phase
+from clusterboot.errors import Lasting, NodeFailed, Problem, error_from, raise_problems, warning
+from clusterboot.events import Note, Phase
 from clusterboot.topology import Topology
+from clusterboot.wire.ask import now
 from clusterboot.wire.resolve import resolve_announced
 
 # Extra seconds after the deadline, so that the first look can name the nodes that did not answer.
@@ -45,7 +46,7 @@ async def first_goal(run: Run) -> Goal:
         if takeover_goal is not None:
             return takeover_goal
         try:
-            goal = await _examine_all(run)
+            goal = await _examine_patiently(run)
         except NodeFailed as failed:
             await run.rebalance.finish_half_moved()
             await warn_of_other_run(run, failed.problems)
@@ -59,16 +60,41 @@ async def first_goal(run: Run) -> Goal:
     return goal
 
 
-async def _examine_all(run: Run) -> Goal:
+async def _examine_patiently(run: Run) -> Goal:
+    """Return the goal. With --wait, repeat all checks for as long as every refusal may clear."""
+    members = run.members
+    wait_until = end_of_waiting(run.request.wait, run.deadline.end)
+    wait_left = run.request.wait
+    while True:
+        goal = await _examine_all(run, wait_left)
+        awaited = _refusal_to_wait_for(goal) if run.request.waits_out_refusals else None
+        wait_left = wait_until - now() - RECHECK_SECONDS
+        if awaited is None or wait_left <= 0:
+            return goal
+        run.report(Note(f"waiting: {awaited.message.removesuffix('.')}"))
+        await asyncio.sleep(RECHECK_SECONDS)
+        run.members = members  # resolve the hostnames again, because a node may come back at another address
+
+
+def _refusal_to_wait_for(goal: Goal) -> Problem | None:
+    """Return a refusal that may clear, unless another one is certain to stay."""
+    if any(problem.lasting is not Lasting.MAY_CLEAR for problem in goal.refusals):
+        return None
+    # A fail flag that is spreading or clearing differs in each look, so it stays unconfirmed for a while.
+    candidates = (*goal.refusals, *goal.unconfirmed)
+    return next((problem for problem in candidates if problem.lasting is Lasting.MAY_CLEAR), None)
+
+
+async def _examine_all(run: Run, wait: float) -> Goal:
     """Look at all nodes and return the goal.
 
-    Always waits for nodes that are loading their data, and with --wait also for other unusable nodes. Raises
+    Always waits for nodes that are loading their data, and `wait` seconds for other unusable nodes. Raises
     NodeFailed with a problem for each node that stays unusable, and TimeoutError if a node is still loading
     at the deadline. Also raises any urgent problems (`find_urgent_problems`).
     """
     # Allow some time past the deadline, so that the connection and reply timeouts expire first. Their errors
     # say more about a node than the deadline's error does.
-    look = await _wait_for_all(run, until=run.deadline.end + _OVERTIME_SECONDS)
+    look = await _wait_for_all(run, wait, until=run.deadline.end + _OVERTIME_SECONDS)
     until = run.deadline.end + _OVERTIME_SECONDS  # a node's progress in loading may have moved the deadline
     fleet = run.fleet
     recorded = run.request.recorded_settings
@@ -91,7 +117,7 @@ async def _examine_all(run: Run) -> Goal:
     return goal
 
 
-async def _wait_for_all(run: Run, until: float) -> Look:
+async def _wait_for_all(run: Run, wait: float, until: float) -> Look:
     """Return a look in which all nodes answer.
 
     The first look must end by `until`. Any later looks must end by the run's deadline.
@@ -102,7 +128,7 @@ async def _wait_for_all(run: Run, until: float) -> Look:
     if listed.extra_meets and not run.dry_run:
         rejoin = partial(_rejoin, run)
     look = await look_at(
-        run.fleet, listed.names, until=until, wait=run.request.wait, report=run.report, while_waiting=rejoin
+        run.fleet, listed.names, until=until, wait=wait, report=run.report, while_waiting=rejoin
     )
     _check_away(run, look)
     if look.away:  # these nodes are loading their data

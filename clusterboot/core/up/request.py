@@ -38,6 +38,7 @@ class UpRequest:
     """The parameters of an `up` run.
 
     `wait`: max seconds to wait for nodes that are not usable yet. The wait never extends past `deadline`.
+    `waits_out_refusals`: `wait` also covers the refusals that may clear, such as a member's fail flag.
     `helper`: the process that reverts settings if this run is killed. Without it, the next run reverts them.
     `local`: clusterboot runs the servers itself. The run then waits longer for CLUSTER SLOTS to list the
         replicas.
@@ -58,6 +59,7 @@ class UpRequest:
     deadline: Deadline
     helper: Helper | None = None
     wait: float = 0.0
+    waits_out_refusals: bool = False
     mesh_only: bool = False
     boost: bool = True
     local: bool = False
