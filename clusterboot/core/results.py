@@ -74,6 +74,13 @@ class BoostReport(NamedTuple):
     reason: str | None = None
 
 
+class PlannedSettings(NamedTuple):
+    """The `names` of the settings that a run may change temporarily. --no-boost leaves `without_boost`."""
+
+    names: tuple[str, ...] = ()
+    without_boost: tuple[str, ...] = ()
+
+
 class MoveReport(NamedTuple):
     """How many slots and keys a run moved, and how many seconds that took."""
 
@@ -152,7 +159,7 @@ class UpResult(NamedTuple):
 
     In a dry run, `planned_moves` is what would move, and `open_slots` counts the open slots that would be
     finished first. With `mesh_only`, a dry run sets `joined` to the number of nodes that are already members.
-    Any other dry run has a `forecast`.
+    Any other dry run has a `forecast`. Only a dry run has `planned_settings`.
     """
 
     topology: Topology
@@ -177,6 +184,7 @@ class UpResult(NamedTuple):
     joined: int | None = None
     given_up: tuple[Problem, ...] = ()
     stops: StopReport = StopReport()
+    planned_settings: PlannedSettings = PlannedSettings()
 
     @property
     def changed(self) -> bool:

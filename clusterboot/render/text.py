@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Iterator, Mapping
 
 from clusterboot.base.command_lines import DOWN, UP
-from clusterboot.base.wording import count_of, inflect
+from clusterboot.base.wording import count_of, inflect, join_words
 from clusterboot.core import results
 from clusterboot.core.diagnosis.verdict import served_suffix
 from clusterboot.core.plan.steps import AddSlots, MoveSlots, Restart
@@ -57,6 +57,7 @@ def up(page: Page, result: results.UpResult, *, verbose: bool = False, connect: 
     page.has_headline = True
     if result.dry_run:
         _add_dry_run(page, result)
+        _add_planned_settings(page, result.planned_settings)
         for name, stop_command in result.stops.due.items():
             page.line(f"  stop {sanitize(name, MAX_MESSAGE)} with:")
             page.line((f"    {sanitize(stop_command, MAX_MESSAGE)}", DIM), hang=6)
@@ -136,6 +137,19 @@ def _add_dry_run(page: Page, result: results.UpResult) -> None:
         if result.open_slots:
             page.line(f"  {open_slots_note}")
         problems.add(page, result.verdict.reasons, problems.REASON)
+
+
+def _add_planned_settings(page: Page, settings: results.PlannedSettings) -> None:
+    if not settings.names:
+        return
+    if not settings.without_boost:
+        with_no_boost = "but not with --no-boost"
+    elif settings.without_boost == settings.names:
+        with_no_boost = "even with --no-boost"
+    else:
+        with_no_boost = f"or with --no-boost only {join_words(settings.without_boost)}"
+    names = join_words(settings.names)
+    page.line((f"  the run may temporarily change {names}, {with_no_boost}", DIM), hang=4)
 
 
 def _add_already_ready(page: Page, result: results.UpResult, shape: str, open_slots_note: str) -> None:

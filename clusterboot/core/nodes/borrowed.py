@@ -71,6 +71,10 @@ DEFAULTS = {NODE_TIMEOUT: "15000", SYNC_DELAY: "5", DISKLESS_LOAD: "disabled", N
 REJOIN_SECONDS = 0.45
 REJOIN_TIMEOUT_MS = 400 + TIMEOUT_SUFFIX
 
+# A source's log of finished jobs is shortened if the source moves more keys than this. A full log would slow
+# such a move down by seconds.
+MAX_KEYS_WITH_FULL_LOG = 200_000
+
 Settings = Mapping[str, str]
 
 # The values that a run sets, in the order of `SETTINGS`. The remaining settings' values depend on the node.

@@ -29,6 +29,7 @@ from clusterboot.core.plan.open_slots import half_moved_slots
 from clusterboot.core.results import BoostReport, NodeRow, UpResult
 from clusterboot.core.safety.absent_nodes import with_status_first_hint
 from clusterboot.core.up.form import boost_skip_reason
+from clusterboot.core.up.planned_settings import planned_settings
 from clusterboot.core.up.run import Run, forecast_for, result_so_far
 from clusterboot.core.up.standstill import headline_problem, not_ready_reasons, out_of_time_error
 from clusterboot.errors import ClusterbootError, Exit, Interrupted, NodeFailed, OutOfTime, error_from
@@ -78,6 +79,7 @@ def preview(run: Run, goal: Goal) -> UpResult:
         balanced=balanced,
         forecast=None if run.mesh_only else forecast,
         joined=joined_count,
+        planned_settings=planned_settings(run, goal, forecast),
     )
 
 

@@ -6,13 +6,13 @@ The caller sets the time limit.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
 
 from clusterboot.base.wording import count_of
 from clusterboot.core.goal.examine import Goal, mid_run_problems
 from clusterboot.core.nodes.borrowed import handshake_seconds, no_boost_reason
-from clusterboot.core.nodes.views import Views
+from clusterboot.core.nodes.views import View, Views
 from clusterboot.core.observe.clone_search import find_clones
 from clusterboot.core.observe.look import restarted_since
 from clusterboot.core.observe.tls_cost import tls_link_seconds
@@ -125,6 +125,14 @@ async def _turn_off_stale_reads(run: Run, goal: Goal) -> None:
     boost_allowed = run.request.boost and run.topology.boost
     if not boost_allowed and not run.rebalance.has_stages:
         return  # the user wants new nodes' settings left alone
+    for replica in replicas_lacking_keys(goal):
+        with suppress(NodeFailed):  # when the node is back, the run makes a new plan
+            await run.boost.borrow([replica.name], stale_reads=True)  # True turns them off
+    run.warn(run.boost.warnings)
+
+
+def replicas_lacking_keys(goal: Goal) -> Iterator[View]:
+    """Yield the nodes that the plan turns into replicas of a primary with keys."""
     for step in goal.plan.steps:
         if not isinstance(step, Replicate):
             continue
@@ -133,9 +141,7 @@ async def _turn_off_stale_reads(run: Run, goal: Goal) -> None:
         # Skip a node that already replicates this primary. It has the right data, and its step only gives it
         # the primary's new address.
         if primary.key_count and replica.me.primary_id != primary.id:
-            with suppress(NodeFailed):  # when the node is back, the run makes a new plan
-                await run.boost.borrow([step.node], stale_reads=True)  # True turns them off
-    run.warn(run.boost.warnings)
+            yield replica
 
 
 async def _check_clones(run: Run, members: Collection[str], planned_views: Views) -> None:

@@ -24,7 +24,7 @@ from clusterboot.wire.ask import now
 _MIN_SERVING_PRIMARIES = 3
 
 
-def _find_new_primaries(run: Run, goal: Goal) -> list[View]:
+def find_new_primaries(run: Run, goal: Goal) -> list[View]:
     """Return the new primaries of a rebalance.
 
     The list is empty if too few primaries are serving, or if the timers must not be changed.
@@ -49,7 +49,7 @@ class NewPrimaries:
 
     def __init__(self, run: Run, goal: Goal) -> None:
         self._boost = run.boost
-        self._primaries = _find_new_primaries(run, goal)
+        self._primaries = find_new_primaries(run, goal)
         self._waiting_since: dict[str, float] = {}
 
     async def lower_timers(self) -> None:

@@ -17,7 +17,7 @@ from clusterboot.base.slots import Slots
 from clusterboot.core.keys.big_keys import KeySizes
 from clusterboot.core.keys.functions import library_refusals, read_libraries
 from clusterboot.core.keys.node_keys import batches, count_keys, read_keyspace
-from clusterboot.core.nodes.borrowed import JOB_LOG
+from clusterboot.core.nodes.borrowed import JOB_LOG, MAX_KEYS_WITH_FULL_LOG
 from clusterboot.core.nodes.parsing import parse_fields
 from clusterboot.core.nodes.views import View, Views, to_int
 from clusterboot.core.observe.running_jobs import Job, running_jobs
@@ -45,9 +45,6 @@ _STALE_JOB_SECONDS = 5.0
 # "starved". If a starved job has more keys than this, its slots are split between two jobs. Copying that many
 # keys would take longer than waiting for another job.
 _MAX_COPIED_KEYS = 20_000
-# A source's log of finished jobs is shortened if the source moves more keys than this. A full log would slow
-# such a move down by seconds.
-_MAX_KEYS_WITH_FULL_LOG = 200_000
 
 
 def sources_slowed_by_job_log(moves: Sequence[PlannedMove], views: Views) -> list[str]:
@@ -62,7 +59,7 @@ def sources_slowed_by_job_log(moves: Sequence[PlannedMove], views: Views) -> lis
             keys_by_source[move.step.node] += move.keys
     targets = {move.step.peer for move in moves}
     pure_sources = keys_by_source.keys() - targets
-    big_sources = [name for name in pure_sources if keys_by_source[name] > _MAX_KEYS_WITH_FULL_LOG]
+    big_sources = [name for name in pure_sources if keys_by_source[name] > MAX_KEYS_WITH_FULL_LOG]
     return sorted(name for name in big_sources if JOB_LOG in views[name].config)
 
 
