@@ -32,6 +32,8 @@ from clusterboot.core.plan.steps import MoveSlots
 from clusterboot.errors import Kind, Problem, warning
 from clusterboot.topology import Node, Topology
 
+_DEMOTE_HINT = f"run '{REBALANCE}' to turn the extra primaries into replicas"
+
 
 def _failover_warning(fact: str, node: str, peer: str | None, hint: str) -> Problem:
     message = f"{fact}. The roles from the failover are kept."
@@ -165,7 +167,7 @@ def _primary_count_differs(situation: Situation) -> Iterator[Problem]:
             return  # nodes that have no place yet can still become the missing primaries
     if situation.mid_failover or not current or serving == wanted:
         return
-    hint = _primary_count_hint(topology, serving=serving, wanted=wanted)
+    hint = _demotion_hint(situation) or _primary_count_hint(topology, serving=serving, wanted=wanted)
     # The `primaries` key does not count primaries with `slots: none`, so leave them out of the message.
     uncounted = wanted - topology.primaries if topology.primaries else 0
     shown_serving = serving - uncounted
@@ -196,12 +198,34 @@ def _primary_count_hint(topology: Topology, *, serving: int, wanted: int) -> str
     return f"set 'primaries: {new_value}' in the topology and run '{REBALANCE}'"
 
 
+def _demotion_hint(situation: Situation) -> str | None:
+    """Return the hint for a cluster whose `replicas` was raised, if its nodes are enough for that.
+
+    Then every shard lacks replicas, because their nodes are extra primaries. If only some shards do, nodes
+    have more likely been lost, and should be replaced.
+    """
+    topology = situation.topology.without_leaving
+    wanted = sum(1 for place in situation.fresh.places.values() if place.role == "primary")
+    owners = [name for name, place in situation.after_run.places.items() if place.slots]
+    replica_counts = Counter(situation.after_run.primary_of.values())
+    all_lack_replicas = all(replica_counts[name] < topology.replicas for name in owners)
+    # A failover needs three primaries.
+    if topology.primaries or not all_lack_replicas or not 3 <= wanted < len(owners):
+        return None
+    setting = f"primaries: {primaries_value(topology, wanted)}"
+    return f"set '{setting}' in the topology, and {_DEMOTE_HINT}"
+
+
 def _fewer_replicas(situation: Situation) -> Iterator[Problem]:
-    if not situation.mid_failover:
-        topology = situation.topology.without_leaving
-        yield from replica_count_warnings(
-            topology, fresh=situation.fresh, target=situation.after_run, current=situation.staying
-        )
+    if situation.mid_failover:
+        return
+    topology = situation.topology.without_leaving
+    problems = replica_count_warnings(
+        topology, fresh=situation.fresh, target=situation.after_run, current=situation.staying
+    )
+    for problem in problems:
+        hint = _demotion_hint(situation)
+        yield problem.with_hint(hint) if hint else problem
 
 
 def _shares_differ(situation: Situation) -> Iterator[Problem]:
@@ -333,7 +357,7 @@ def replica_count_warnings(
     if spare:
         hint = f"'{REBALANCE}' reassigns {spare}, a spare replica of {primary_now[spare]}; or {hint}"
     elif topology.primaries and len(target.primary_of) < len(fresh.primary_of):
-        hint = f"run '{REBALANCE}' to turn the extra primaries into replicas"
+        hint = _DEMOTE_HINT
     details = []
     for name in lacking:
         count_or_none = planned[name] or "none"

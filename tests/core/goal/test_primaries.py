@@ -121,7 +121,7 @@ def test_a_primary_that_is_to_be_a_replica_is_drained_and_not_replaced_by_its_re
     assert [*owners(world)] == ["p1", "p3", "p4"]
 
 
-@pytest.mark.parametrize(("shards", "before", "after"), [(3, 1, 0), (6, 0, 1)])
+@pytest.mark.parametrize(("shards", "before", "after"), [(3, 1, 0), (4, 1, 0), (4, 0, 1)])
 def test_replicas_alone_changes_nothing_and_the_hint_names_both_numbers(shards, before, after):
     world = running(shards, before)
     top = resized(world, None, after)
@@ -129,7 +129,8 @@ def test_replicas_alone_changes_nothing_and_the_hint_names_both_numbers(shards, 
     assert (adopted.stages, steps) == ((), ())
     [hint] = [warning.hint for warning in adopted.target.warnings if warning.code == "primaries-differ"]
     assert hint.startswith(f"to stay at {shards}, set 'primaries: {shards}' in the topology. ")
-    assert f"To change to {9 - shards}, set 'primaries: {9 - shards}'" in hint
+    wanted = shards * (1 + before) // (1 + after)
+    assert f"To change to {wanted}, set 'primaries: {wanted}'" in hint
     assert assess(world, top._replace(primaries=shards))[0].stages == ()
 
 
@@ -315,3 +316,31 @@ def test_while_slots_move_a_shard_has_as_many_replicas_as_before_or_as_afterward
         counts.append(Counter(server.primary for server in world.servers.values()))
     for name in owners(world):
         assert min(count[name] for count in counts) == min(counts[0][name], counts[-1][name])
+
+
+@pytest.mark.parametrize(("primaries", "replicas", "wanted"), [(6, 0, 3), (7, 0, 3), (6, 1, 4)])
+def test_after_raising_replicas_all_hints_agree_and_work(primaries, replicas, wanted):
+    world = running(primaries, replicas)
+    warnings = assess(world, resized(world, None, replicas + 1), rebalance=False)[0].target.warnings
+    assert {
+        warning.hint for warning in warnings if warning.code in ("primaries-differ", "replicas-fewer")
+    } == {
+        f"set 'primaries: {wanted}' in the topology, and run 'clusterboot up TOPOLOGY --rebalance' to turn "
+        "the extra primaries into replicas"
+    }
+    top = resized(world, wanted, replicas + 1)
+    live(world, top)
+    codes = codes_of(assess(world, top, rebalance=False)[0].target.warnings)
+    assert {"primaries-differ", "replicas-fewer"}.isdisjoint(codes)
+
+
+@pytest.mark.parametrize("lost", [["p1-1"], ["p1-1", "p2-1"], ["p1-1", "p2-1", "p3-1", "p4-1"]])
+def test_lost_replicas_are_replaced_and_no_hint_leaves_too_few_primaries(lost):
+    world = running(4, 1)
+    for name in lost:
+        del world.servers[name]
+    for server in world.servers.values():
+        server.knows -= set(lost)
+    warnings = assess(world, resized(world, None, 1), rebalance=False)[0].target.warnings
+    [hint] = [warning.hint for warning in warnings if warning.code == "replicas-fewer"]
+    assert hint.startswith("add a node")
