@@ -19,6 +19,7 @@ from typer.main import get_command
 
 from clusterboot import __version__
 from clusterboot.base.passwords import mask_password
+from clusterboot.cli.addresses_for_file import refuse_node_list
 from clusterboot.cli.password_flags import refuse_password_after_flag
 from clusterboot.cli.shell import Shell, flush_and_exit
 from clusterboot.errors import UsageError, usage_error
@@ -225,6 +226,8 @@ shell = Shell()
 # These commands accept the user's own command after "--". `up` accepts one too, but is not listed, because
 # its "--" may also come before the topology file (see `Command.parse_args`).
 TAKES_USER_COMMAND = ("run", "roll", "call", "migrate")
+# Users of 'redis-cli --cluster create' give these commands a list of addresses.
+_TAKES_NODES_FROM_FILE = ("up", "plan")
 # A shell's completion script sets this variable to ask for completions. typer chooses the name.
 COMPLETE_VARIABLE = "_CLUSTERBOOT_COMPLETE"
 # The hint that each command shows if a required argument is missing.
@@ -257,6 +260,8 @@ class Command(ConvertingCommand):
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         """Parse the command's own words, and store the user's command, unchanged, in `ctx.obj`."""
+        if self.name in _TAKES_NODES_FROM_FILE and not ctx.resilient_parsing:
+            refuse_node_list(ctx, args)
         dashes_index = args.index("--") if "--" in args else len(args)
         user_command = args[dashes_index + 1 :]
         before_dashes = args[:dashes_index]  # a copy, because the parser empties its list
