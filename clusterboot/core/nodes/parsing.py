@@ -46,6 +46,7 @@ _INFO_FIELDS = {
     "uptime_in_seconds",
     "server_time_usec",
     "cluster_enabled",
+    "availability_zone",
     "module",
     # Replication
     "role",

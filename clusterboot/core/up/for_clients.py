@@ -8,6 +8,7 @@ from collections.abc import Collection
 from clusterboot.core.application.families import planned_family_warnings
 from clusterboot.core.application.settings import Layout
 from clusterboot.core.goal.examine import Goal
+from clusterboot.core.goal.reported_zones import reported_zone_warnings
 from clusterboot.core.goal.situation import root_primary
 from clusterboot.core.nodes.masterauth import primary_by_replica
 from clusterboot.core.observe.client_access import access_warnings
@@ -18,9 +19,10 @@ from clusterboot.wire.ask import now
 
 
 async def warn_about_setups(run: Run, goal: Goal) -> None:
-    """Compare the nodes' users and settings before any change. Each node is judged in its planned role."""
+    """Compare the nodes' users, settings and zones before any change. Each is judged in its planned role."""
     layout = _planned_layout(run, goal)
     warnings = await setup_warnings(run.fleet, run.topology, goal.views, layout, _time_limit(run))
+    warnings += reported_zone_warnings(run.topology, goal.views, layout.primary_of)
     run.warn(warnings)
 
 
