@@ -35,7 +35,7 @@ unexport PYTHONDONTWRITEBYTECODE
 .PHONY: more-versions promises pictures package readme newest-python workflows format schema clean
 
 demo: $(VENV)/.installed
-	@sh examples/demo.sh $(BIN)/clusterboot topologies/local.yaml
+	@PATH="$$PATH:$(CURDIR)/$(BIN)" sh examples/demo.sh $(BIN)/clusterboot topologies/local.yaml
 
 # The checks run beside the tests, because they use only one core.
 test: $(VENV)/.developing $(VENV)/.servers

@@ -3,18 +3,27 @@
 # usage: demo.sh CLUSTERBOOT TOPOLOGY
 set -eu
 clusterboot=$1
-topology=$2
+case $clusterboot in
+/*) ;;
+*/*) clusterboot=$PWD/$clusterboot ;;
+esac
 
-# Use a separate state directory, so that the demo does not affect clusters you have spawned.
-CLUSTERBOOT_STATE=$(mktemp -d)
-export CLUSTERBOOT_STATE
+# Use a separate state directory, so that the demo does not affect clusters you have spawned. And use a copy of the
+# topology on free ports, because 'up' would join any servers of yours on the original ones.
+directory=$(mktemp -d)
+export CLUSTERBOOT_STATE="$directory/state"
+topology=$(basename "$2")
 clean_up() {
-    "$clusterboot" down "$topology" --quiet || true
-    rm -rf "$CLUSTERBOOT_STATE"
+    if [ -d "$CLUSTERBOOT_STATE" ]; then
+        "$clusterboot" down "$topology" --quiet || true
+    fi
+    rm -rf "$directory"
 }
 trap clean_up EXIT
 trap 'exit 130' INT
 trap 'exit 143' TERM
+python3 "$(dirname "$0")/on_free_ports.py" "$2" >"$directory/$topology"
+cd "$directory"
 
 say() { printf '\n$ clusterboot %s\n' "$*"; }
 
