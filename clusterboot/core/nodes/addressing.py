@@ -381,7 +381,7 @@ def host_address_advice(view: View, *, other_ports: bool) -> str:
     # The ports come first, because nodes that announce an address where they do not listen lose their links.
     advice = (
         "make each node's client and bus ports reachable at its host's network address (published ports, or "
-        f"'bind'). Set {ANNOUNCE_IP} to that address, which must be a fixed one, also in the configuration"
+        f"'bind'). Set {ANNOUNCE_IP} to that address (only a fixed one), also in the configuration"
     )
     if not other_ports:
         return advice

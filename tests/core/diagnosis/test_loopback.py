@@ -35,8 +35,8 @@ def test_the_step_is_to_announce_the_address_of_the_host(announced):
     )
     assert problem.hint == (
         "make each node's client and bus ports reachable at its host's network address (published ports, or "
-        "'bind'). Set cluster-announce-ip to that address, "
-        "which must be a fixed one, also in the configuration; then rerun the same "
+        "'bind'). Set cluster-announce-ip to that address "
+        "(only a fixed one), also in the configuration; then rerun the same "
         "command"
     )
     assert problem.commands == (), "no address is guessed"
