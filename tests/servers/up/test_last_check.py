@@ -9,7 +9,7 @@ import pytest
 
 from clusterboot.core.observe.last_check import find_away
 from clusterboot.errors import Exit
-from clusterboot.wire.ask import PING, ask_all, with_distance
+from clusterboot.wire.ask import PING, ask_all, ask_each, with_distance
 from tests.harness.asking import with_views
 from tests.harness.distance import Distance
 from tests.servers.conftest import Start
@@ -34,7 +34,9 @@ def test_healthy_nodes_that_cannot_be_reconnected_in_time_are_not_blamed(start: 
             for name in link.addresses:
                 fleet.use_address(name, "127.0.0.1")  # closes the connection
             link.stall(with_distance(fleet, 2.0))
-            return await find_away(fleet, names)
+            problems = await find_away(fleet, names)
+            assert set((await ask_each(fleet, names, PING)).values()) == {"PONG"}
+            return problems
 
         problems = with_views(names, check, password=PASSWORD)
     assert [(problem.code, problem.exit) for problem in problems] == [("not-checked", Exit.NOT_READY)] * count
