@@ -35,7 +35,7 @@ _MAX_ANNOUNCED_LENGTH = 45
 
 _PERSIST_HINT = "and update the config files to match, then rerun the same command"
 PUBLISH_BUS_PORTS = "also publish the bus ports, each as client port + 10000"
-# Every hint that pins an IP address says this. If a node comes back at another address and still announces
+# A hint that pins an IP address must say this. If a node comes back at another address and still announces
 # the old one, clients cannot reach it, and nothing fails over.
 MUST_BE_FIXED = "the IP address must be a fixed one"
 _ANNOUNCE_HINT = f"make each node announce its own address, {_PERSIST_HINT}"
@@ -290,12 +290,12 @@ def _public_addresses(node: Node, view: View) -> Iterator[_Address]:
         hosts = (view.ip, "")  # its own line does not show the address for other nodes
     else:
         hosts = (view.ip, me.ip)
-    # Peers know such a member by the source address of its packets. Behind a load balancer for clients, that
-    # is not the address that clusterboot reached.
-    is_host_unknown = shows_client_address and not host and len(view.peers) > 1
-    if port and not is_host_unknown:
+    if port:
         yield _Address(setting=ANNOUNCE_PORT, hosts=hosts, port=port)
-    if bus_port and not is_host_unknown:
+    # Peers dial such a member at the source address of its packets, which differs from that of a load
+    # balancer for clients. If members do share a bus address, their broken links show it.
+    is_bus_host_unknown = shows_client_address and not host and len(view.peers) > 1
+    if bus_port and not is_bus_host_unknown:
         yield _Address(setting=ANNOUNCE_BUS_PORT, hosts=hosts, port=bus_port)
     if shows_client_address:
         yield _Address(setting=_CLIENT_IP, hosts=(me.ip, me.ip), port=me.port)

@@ -166,6 +166,22 @@ def problems_of(nodes: str) -> list[Problem]:
     return problems
 
 
+@pytest.mark.parametrize(("announced_port", "refusals"), [(0, 0), (6379, 1)])
+def test_members_behind_one_address_for_clients_may_share_only_a_bus_port(
+    announced_port: int, refusals: int
+) -> None:
+    """With the same announced port on one host, a replica would sync from the wrong node."""
+    settings = f"client=192.0.2.1 port={announced_port}"
+    alone = views_of(" | ".join(f"192.0.2.1 192.0.2.1:{port}@16379 {settings}" for port in (30001, 30002)))
+    top = topology(*(node(name, host="192.0.2.1") for name in alone))
+    assert any(unusable_announcements(top, alone))
+    members = Views()
+    for name, other in ("ab", "ba"):
+        peer = alone[other].me._replace(flags=frozenset({"master"}))
+        members[name] = replace(alone[name], peers=(alone[name].me, peer))
+    assert len([*unusable_announcements(top, members)]) == refusals
+
+
 CONTRADICTIONS = sections("contradictions.txt")
 
 
