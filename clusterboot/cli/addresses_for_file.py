@@ -11,14 +11,9 @@ from pathlib import Path
 from typing import Any
 
 from clusterboot.base.passwords import mask_password
-from clusterboot.errors import Exit, Problem, UsageError
+from clusterboot.cli.argument_order import HOST_AND_PORT, error_with_lines
 from clusterboot.runner.file_or_address import is_node_address
 
-# Anything else, such as a URL, may contain a password, and is never repeated.
-_NODES = re.compile(
-    r"([\w.{}-]+|\[[\w:.]+\])"  # redis-1, 10.0.0.{1..6} or [::1]
-    r":[0-9-]+(@[0-9-]+)?"  # :7001, :7001-7006 or :7001@17001
-)
 _RANGE = re.compile(r"\{|:\d+-")
 _REPLICA_OPTIONS = ("--cluster-replicas", "--replicas")
 
@@ -49,24 +44,18 @@ def refuse_node_list(context: Any, words: Sequence[str]) -> None:
     if not names_several_nodes or not {"-h", "--help"}.isdisjoint(own_options):
         return
     file = _unused_file()
-    lines = (
-        _line("init", file, *addresses, *init_options),
-        _line(context.command.name, file, *own_options),
-    )
-    message = f"'{context.command.name}' needs a topology file, not node addresses."
-    # The lines are a guess at what the user meant, so they are not offered to scripts as `commands`.
-    raise UsageError(Problem("usage", message, hint="write one first:", extra_lines=lines, exit=Exit.USAGE))
+    command = context.command.name
+    init_line = shlex.join(["clusterboot", "init", file, *addresses, *map(mask_password, init_options)])
+    own_line = shlex.join(["clusterboot", command, file, *map(mask_password, own_options)])
+    message = f"'{command}' needs a topology file, not node addresses."
+    raise error_with_lines(message, "write one first:", init_line, own_line)
 
 
 def _is_node_list(word: str) -> bool:
-    return is_node_address(Path(word)) and all(_NODES.fullmatch(part) for part in word.split(","))
+    return is_node_address(Path(word)) and all(HOST_AND_PORT.fullmatch(part) for part in word.split(","))
 
 
 def _unused_file() -> str:
     """Return a name that no file has. An existing file may describe another cluster."""
     names = ("topology.yaml" if number == 1 else f"topology-{number}.yaml" for number in count(1))
     return next(name for name in names if not os.path.lexists(name))
-
-
-def _line(*words: str) -> str:
-    return shlex.join(["clusterboot", *map(mask_password, words)])

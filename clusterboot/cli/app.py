@@ -19,10 +19,10 @@ from typer.main import get_command
 
 from clusterboot import __version__
 from clusterboot.base.passwords import mask_password
-from clusterboot.cli.addresses_for_file import refuse_node_list
 from clusterboot.cli.password_flags import refuse_password_after_flag
 from clusterboot.cli.shell import Shell, flush_and_exit
 from clusterboot.errors import UsageError, usage_error
+from clusterboot.runner.file_or_address import is_address
 
 Work = TypeVar("Work", bound=Callable[..., int])
 
@@ -260,7 +260,10 @@ class Command(ConvertingCommand):
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         """Parse the command's own words, and store the user's command, unchanged, in `ctx.obj`."""
-        if self.name in _TAKES_NODES_FROM_FILE and not ctx.resilient_parsing:
+        has_address = any(is_address(word) for word in args)
+        if self.name in _TAKES_NODES_FROM_FILE and has_address and not ctx.resilient_parsing:
+            from clusterboot.cli.addresses_for_file import refuse_node_list
+
             refuse_node_list(ctx, args)
         dashes_index = args.index("--") if "--" in args else len(args)
         user_command = args[dashes_index + 1 :]

@@ -15,9 +15,10 @@ from clusterboot.errors import Exit, Problem, UsageError, usage_error
 from clusterboot.runner.file_or_address import is_node_address
 
 _TOPOLOGY_SUFFIXES = (".yaml", ".yml", ".json")
-_HOST_AND_PORT = re.compile(
-    r"([\w.-]+|\[[\w:.]+\])"  # redis-1, 10.0.0.9 or [::1]
-    r":[0-9-]+"  # :7001 or :7001-7006
+# An address in any other form, such as a URL, may contain a password.
+HOST_AND_PORT = re.compile(
+    r"([\w.{}-]+|\[[\w:.]+\])"  # redis-1, 10.0.0.{1..6} or [::1]
+    r":[0-9-]+(@[0-9-]+)?"  # :7001, :7001-7006 or :7001@17001
 )
 _SWAPPED = "the arguments are swapped"
 _TARGET_IS_ADDRESS = "the target, which comes last, must be a topology file, not an address."
@@ -38,11 +39,13 @@ def missing_topology_error(command: str, path: Path, flags: str) -> UsageError:
     if command == "restore":
         hint = "add the topology file of the cluster to write to:"
         line = f"clusterboot restore {_quoted(path)} TARGET.yaml{flags}"
-        return _error("the target is missing.", hint, line)
+        return error_with_lines("the target is missing.", hint, line)
     if is_node_address(path):
         return _backup_of_address_error(address=path, directory=Path("DIR"))
     hint = "name the cluster to back up first:"
-    return _error("the topology file is missing.", hint, f"clusterboot backup TOPOLOGY {_quoted(path)}")
+    return error_with_lines(
+        "the topology file is missing.", hint, f"clusterboot backup TOPOLOGY {_quoted(path)}"
+    )
 
 
 def check_backup_order(file: Path, directory: Path, flags: str) -> None:
@@ -53,7 +56,7 @@ def check_backup_order(file: Path, directory: Path, flags: str) -> None:
         return
     if is_topology(directory) or os.path.isfile(directory):
         line = f"clusterboot backup {_quoted(directory, file)}{flags}"
-        raise _error(f"{_SWAPPED}: the topology comes first, and the directory last.", "run:", line)
+        raise error_with_lines(f"{_SWAPPED}: the topology comes first, and the directory last.", "run:", line)
     if is_node_address(directory):
         raise _backup_of_address_error(address=directory, directory=file)  # the arguments are also swapped
 
@@ -81,7 +84,7 @@ def check_restore_order(sources: Sequence[Path], file: Path, flags: str) -> None
     if is_backup and can_swap:
         message = f"{_SWAPPED}: the source comes first, and the target last."
         verb = "preview writing" if flags.endswith("--dry-run") else "write"
-        raise _error(message, f"to {verb} to {_quoted(*topologies)}, run:", swapped_line)
+        raise error_with_lines(message, f"to {verb} to {_quoted(*topologies)}, run:", swapped_line)
     message = f"the last argument must be the target's topology file, but it is {_quoted(file)}."
     raise usage_error(message, "name the sources first, and then the file of the cluster to write to")
 
@@ -90,7 +93,9 @@ def check_standalone_target(target: Path) -> None:
     """Raise UsageError if the target of --to-standalone is an address."""
     if is_node_address(target):
         lines = ("version: 1", f'nodes: ["{_without_password(target)}"]')
-        raise _error(_TARGET_IS_ADDRESS, "put these lines in target.yaml, and name that file last:", *lines)
+        raise error_with_lines(
+            _TARGET_IS_ADDRESS, "put these lines in target.yaml, and name that file last:", *lines
+        )
 
 
 def _restore_to_address_error(address: Path, swap_target: Path | None, swapped_line: str) -> UsageError:
@@ -105,14 +110,14 @@ def _restore_to_address_error(address: Path, swap_target: Path | None, swapped_l
     hint += f". To write to {_quoted(swap_target)} instead, swap the arguments:"
     if not swapped_line.endswith(" --dry-run"):
         swapped_line += " --dry-run"
-    return _error(message, hint, swapped_line)
+    return error_with_lines(message, hint, swapped_line)
 
 
 def _backup_of_address_error(address: Path, directory: Path) -> UsageError:
     message = "this command needs a topology file, not a node address."
     init_line = _init_line(address, "cluster.yaml")
     backup_line = f"clusterboot backup cluster.yaml {_quoted(directory)}"
-    return _error(message, "write one first:", init_line, backup_line)
+    return error_with_lines(message, "write one first:", init_line, backup_line)
 
 
 def _init_line(address: Path, file: str) -> str:
@@ -126,13 +131,13 @@ def _quoted(*paths: Path) -> str:
 
 def _without_password(path: Path) -> str:
     if is_node_address(path):
-        # Anything other than a plain host and port, such as a URL, may contain a password.
-        return str(path) if _HOST_AND_PORT.fullmatch(str(path)) else "HOST:PORT"
+        return str(path) if HOST_AND_PORT.fullmatch(str(path)) else "HOST:PORT"
     if os.path.lexists(path):  # a real file name is shown even if it looks like a login
         return str(path)
     return mask_password(str(path))
 
 
-def _error(message: str, hint: str, *lines: str) -> UsageError:
+def error_with_lines(message: str, hint: str, *lines: str) -> UsageError:
+    """Return a usage error with the corrected command lines."""
     # The lines are a guess at what the user meant, so they are not offered to scripts as `commands`.
     return UsageError(Problem("usage", message, hint=hint, extra_lines=lines, exit=Exit.USAGE))

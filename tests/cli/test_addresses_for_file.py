@@ -20,6 +20,7 @@ def advised(words: str) -> list[str]:
         ("up a:1 b:2 [::1]:3@4", "a:1 b:2 '[::1]:3@4'", "up topology.yaml"),
         ("up a:1,b:2 --cluster-replicas=1 --cluster-yes", "a:1 b:2 --replicas 1", "up topology.yaml"),
         ("up --wait 9 a:7001-7006 --dry-run", "a:7001-7006", "up topology.yaml --wait 9 --dry-run"),
+        ("up a:1-3@11-13 b{1..3}:1@11", "a:1-3@11-13 'b{1..3}:1@11'", "up topology.yaml"),
         ("plan a{1..6}:1 --replicas 2", "'a{1..6}:1' --replicas 2", "plan topology.yaml"),
     ],
 )
