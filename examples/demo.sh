@@ -20,6 +20,7 @@ clean_up() {
     rm -rf "$directory"
 }
 trap clean_up EXIT
+trap 'exit 129' HUP
 trap 'exit 130' INT
 trap 'exit 143' TERM
 python3 "$(dirname "$0")/on_free_ports.py" "$2" >"$directory/$topology"
