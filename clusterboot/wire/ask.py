@@ -86,7 +86,7 @@ class Asker(Protocol):
         """Return the problem for a node whose queries the caller has canceled after `seconds`."""
 
     def silent_seconds(self, name: str) -> float:
-        """Return the longest that a request has waited in vain since the node's last reply."""
+        """Return the longest time that a request has gone unanswered since the node's last reply."""
 
     def use_address(self, name: str, ip: str) -> None:
         """Close the connection to a node that has answered, and try `ip` first among its host's addresses."""

@@ -197,7 +197,7 @@ class Fleet:
         return failures.connect_timeout_problem(link.node, link.ip, seconds)
 
     def silent_seconds(self, name: str) -> float:
-        """Return the longest that a request has waited in vain since the node's last reply.
+        """Return the longest time that a request has gone unanswered since the node's last reply.
 
         The time to connect does not count, because connecting is also work for this machine.
         """

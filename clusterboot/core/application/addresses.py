@@ -43,8 +43,8 @@ _CHOOSE_ADDRESS_HINT = (
 class Redirect(NamedTuple):
     """An `address` to which clients are sent when they need `node`. `view` is the view of `node`.
 
-    If only the node itself gives out the address, `correct_peer` is one of the peers, all of which list the
-    node at the address where clusterboot reached it.
+    `correct_peer` is set if only the node itself gives out this address, and all its peers list it where
+    clusterboot reached it. It names one of these peers.
     """
 
     node: Node

@@ -396,7 +396,7 @@ def _connections_rejected(replica: _Replica) -> Iterator[Problem]:
 
 
 def _link_down(replica: _Replica) -> Iterator[Problem]:
-    # The field stays from the look, even if the link has come up since.
+    # Once the link is up, INFO omits this field, so the value from the earlier look is still here.
     was_never_up = replica.link != "up" and replica.info.get("master_link_down_since_seconds") == "-1"
     never = " and has never been up" if was_never_up else ""
     link = f"Its link to {replica.dialed} is {replica.link}{never}"

@@ -201,8 +201,8 @@ def _primary_count_hint(topology: Topology, *, serving: int, wanted: int) -> str
 def _demotion_hint(situation: Situation) -> str | None:
     """Return the hint for a cluster whose `replicas` was raised, if its nodes are enough for that.
 
-    Then every shard lacks replicas, because their nodes are extra primaries. If only some shards do, nodes
-    have more likely been lost, and should be replaced.
+    Every shard then lacks replicas, because the missing ones are still primaries. If only some shards lack
+    replicas, it is more likely that nodes were lost and should be replaced.
     """
     topology = situation.topology.without_leaving
     wanted = sum(1 for place in situation.fresh.places.values() if place.role == "primary")

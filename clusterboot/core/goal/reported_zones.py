@@ -1,4 +1,4 @@
-"""Warns if the zones that servers report show a risk that the topology does not know about. Pure.
+"""Warns about shards in a single availability zone, if the topology sets no zones. Pure.
 
 Only the topology's `zone` decides where replicas go, so that `plan` gives the same layout without connecting.
 Valkey 8.1 and later report a zone in INFO, if their availability-zone is set.
@@ -19,7 +19,7 @@ from clusterboot.topology.writer import format_mapping
 def reported_zone_warnings(
     topology: Topology, views: Views, primary_of: Mapping[str, str]
 ) -> Iterator[Problem]:
-    """Yield a warning if the topology has no zones, the servers report several, and a shard lies in one."""
+    """Warn if the topology has no zones, the servers report several, and a shard is in only one."""
     nodes = {node.name: node for node in topology.without_leaving.nodes if node.name in views}
     if any(node.zone is not None for node in nodes.values()):
         return

@@ -26,8 +26,8 @@ async def discover(
 ) -> Answers:
     """Return the members of `seed`'s cluster that answer within `seconds`.
 
-    Waits up to `wait` seconds for `seed` to become usable, and to know any slots. Raises NodeFailed if it is
-    still unusable then, or in no cluster. `fleet` must already contain `seed`.
+    Waits up to `wait` seconds for `seed` to be usable and to list any slots. Raises NodeFailed if it is
+    then still unusable, or not in a cluster. `fleet` must already contain `seed`.
     """
     until = now() + seconds
     seed_view = await _wait_for_slots(seed.name, fleet, until, wait, report)

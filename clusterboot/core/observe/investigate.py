@@ -155,7 +155,7 @@ def _nodes_of_failing_links(bus: BusView, findings: Findings) -> list[str]:
 async def _with_current_causes(
     fleet: Asker, findings: Findings, evidence: Evidence, seconds: float
 ) -> Findings:
-    """Return `findings` with one more cause for each node that has answered the look, but does not now.
+    """Return `findings` with one more cause for each node that has not answered again since the look.
 
     If a replica is silent because its syncs keep failing, that cause replaces the silence.
     """

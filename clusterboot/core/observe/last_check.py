@@ -1,4 +1,4 @@
-"""Checks which nodes still answer, in the moment that is left when a run ends."""
+"""Checks which nodes still answer, when a run is out of time or has stalled."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _SILENT_SECONDS = 0.4
 
 
 async def find_away(fleet: Asker, names: Iterable[str], seconds: float = AWAY_CHECK_SECONDS) -> list[Problem]:
-    """Check the first 500 nodes; return a problem for each that is not known to be usable any longer."""
+    """Check the first 500 nodes; return a problem for each that fails, is loading or does not answer."""
     reply_seconds = with_distance(fleet, seconds)
     timed_out: list[str] = []
 

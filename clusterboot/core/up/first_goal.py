@@ -46,7 +46,7 @@ async def first_goal(run: Run) -> Goal:
         if takeover_goal is not None:
             return takeover_goal
         try:
-            goal = await _examine_patiently(run)
+            goal = await _examine_with_wait(run)
         except NodeFailed as failed:
             await run.rebalance.finish_half_moved()
             await warn_of_other_run(run, failed.problems)
@@ -60,7 +60,7 @@ async def first_goal(run: Run) -> Goal:
     return goal
 
 
-async def _examine_patiently(run: Run) -> Goal:
+async def _examine_with_wait(run: Run) -> Goal:
     """Return the goal. With --wait, repeat all checks for as long as every refusal may clear."""
     members = run.members
     wait_until = end_of_waiting(run.request.wait, run.deadline.end)

@@ -1,4 +1,4 @@
-"""The warning about shards that lie in one of the zones that the servers report."""
+"""The warning about shards whose servers all report the same zone."""
 
 from __future__ import annotations
 
