@@ -15,8 +15,8 @@ from tests.harness import netns
 from tests.servers.simulations.judge.play import kind_of, play
 from tests.servers.simulations.judge.table import ROWS, WRONG
 
-# Together, they lead to every row of the table.
-FEW_SEEDS = (6, 31, 37, 73)
+# Lost files, a crash with RDB files and one without, and an old address: one on each kind of server.
+FEW_SEEDS = (280, 217, 106, 259)
 ALWAYS_OK = ["sh", "-c", f"echo '{json.dumps({'errors': [], 'warnings': []})}'"]
 
 pytestmark = pytest.mark.network

@@ -23,7 +23,8 @@ _MAX_REDIRECTS = 5
 class Finding:
     """What the client finds. Shards are counted in the order of their slots, and nodes as in the cluster.
 
-    A shard "works", is "unreachable" or "refuses" writes. It is "unclear" if only some redirects work.
+    A shard "works", is "unreachable", "refuses" writes or "refuses big values". It is "unclear" if only some
+    redirects work.
     """
 
     states: tuple[str, ...]
@@ -55,6 +56,7 @@ class Queue:
         self.tag = "{" + next(tag for tag in tags if crc_hqx(tag.encode(), 0) % SLOTS in slots) + "}"
         self.members = members
         self.address = address
+        self.big_value = ""  # what the client writes besides its jobs
         self.jobs: dict[str, bool] = {}
         self.vanished = 0  # jobs that were already gone when they were finished
         self.wrong = 0  # jobs that were missing or back when they were last read
@@ -89,6 +91,9 @@ class Queue:
         self.address = address
         key = f"{self.tag}probe"
         written, _ = self.send([("SET", key, "x"), ("DEL", key)])
+        if written == "OK" and self.big_value:
+            written, _ = self.send([("SET", key, self.big_value), ("DEL", key)])
+            return "works" if written == "OK" else "refuses big values"
         if written == "OK":
             return "works"
         if written is None or written.startswith(("MOVED", "CLUSTERDOWN", "LOADING")):
@@ -144,7 +149,7 @@ class Client:
         for number, queue in enumerate(self.queues, start=1):
             replies = {addresses[node]: answers[node][number] for node in info}
             states.append(_state_of(queue, replies))
-            if states[-1] in ("works", "refuses"):
+            if states[-1].startswith(("works", "refuses")):
                 queue.read_back()
         down = frozenset(range(len(addresses))) - info.keys()
         primaries = frozenset(node for node in info if info[node].get("role") == "master")

@@ -116,9 +116,9 @@ def run_out_of_memory(story: Story) -> None:
     for node in queue.members:
         cluster.call(node, "CONFIG", "SET", "maxmemory-policy", policy)
         cluster.call(node, "CONFIG", "SET", "maxmemory", "12mb")
-    value = "x" * story.random.choice([2_000, 300_000])
+    queue.big_value = "x" * story.random.choice([2_000, 300_000])
     number = 0
-    while not isinstance(queue.send([("SET", f"{queue.tag}big:{number}", value)])[0], Error):
+    while not isinstance(queue.send([("SET", f"{queue.tag}big:{number}", queue.big_value)])[0], Error):
         number += 1
     story.check()
     story.note("maxmemory is raised")

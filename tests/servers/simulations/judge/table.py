@@ -92,6 +92,9 @@ def _outage(moment: Moment) -> str | None:
     cannot_query = all(shard.primary is None and finding.down & {*shard.queue.members} for shard in failing)
     if moment.answer.level == "CRITICAL" or (moment.answer.level == "UNKNOWN" and cannot_query):
         return "right"
+    is_nearly_full = set(finding.states) <= {"works", "refuses big values"}
+    if is_nearly_full and moment.answer.codes & {"memory-low", "memory-uneven"}:
+        return "missed: only big values are refused, and the check warns about memory"
     # A peer sends its next ping within half a node timeout, and then has to wait for a whole one.
     if moment.began - moment.cluster.moved_at < 1.5 * moment.cluster.node_timeout:
         return "missed: an old address, until the pongs are overdue"
