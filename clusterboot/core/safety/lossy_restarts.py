@@ -1,16 +1,20 @@
-"""Detects a primary that came back with few or none of its keys before any replica could take over. Pure.
+"""Detects a primary that came back with old or no data before any replica could take over. Pure.
 
 Its replicas sync from it within seconds. From then on the cluster is Ready, and no node records the loss.
-So the loss is inferred from how the primary started, and from having far fewer keys than any other primary.
+So the loss is inferred from how the primary started. Key counts only decide how severe it is, because they
+cannot show a lost deletion or a changed value, and hash tags can make one shard tiny.
+
+tests/servers/simulations/judge compares these rules with what a client finds.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
-from clusterboot.base.wording import count_of, duration
+from clusterboot.base.wording import duration
 from clusterboot.core.nodes.replication_history import (
-    keys_in_loaded_file,
+    has_exchanged_meet,
+    has_replicated,
     restarted_empty,
     restarted_recently,
 )
@@ -19,71 +23,96 @@ from clusterboot.errors import Kind, Problem, warning
 
 # With fewer keys than this in a shard of the same size, an empty shard can be chance.
 _MIN_EXPECTED_KEYS = 5
-# The size of a replicated DEL command for a key with a long name.
-_MAX_DEL_BYTES = 300
+# A replica that restarted less than this long before its primary may have been part of the same reboot.
+_SAME_REBOOT_SECONDS = 600
 
 
 def lossy_restart_warnings(views: Views) -> Iterator[Problem]:
-    """Yield a warning for each primary that has lost most of its keys in a recent restart."""
+    """Yield a warning for each primary that may have lost writes in a recent restart."""
     owners = [view for view in views.primaries if view.me.slots]
     emptied = [view for view in owners if restarted_empty(view)]
     rolled_back = [view for view in owners if _has_overwritten_a_replica(view, views)]
-    suspects = {view.name for view in emptied + rolled_back}
-    others = [view for view in owners if view.name not in suspects]
-    if not others:
-        return
-    # Take the emptiest primary instead of the average, because hash tags can leave whole shards empty.
-    keys_per_slot = min(view.key_count / len(view.me.slots) for view in others)
+    others_have_keys = any(view.key_count for view in owners if view not in emptied)
+    intact = [view for view in owners if view not in emptied and view not in rolled_back]
     for view in emptied:
-        expected = round(keys_per_slot * len(view.me.slots))
-        if _lacks_most(view.key_count, expected):
+        if others_have_keys or _has_witness(view, views):
             # Without persistence, the keys were never meant to survive a restart.
-            kind = Kind.KEYS_AT_RISK if _may_be_persistent(view) else Kind.OTHER
-            yield _loss_warning("shard-emptied", view, "without its data", expected)._replace(kind=kind)
+            is_critical = _lacks_most_keys(view, intact) and _may_be_persistent(view, views)
+            yield _emptied_warning(view, Kind.KEYS_AT_RISK if is_critical else Kind.OTHER)
     for view in rolled_back:
-        expected = round(keys_per_slot * len(view.me.slots))
-        if _lacks_most(view.key_count, expected) and _lacks_most(keys_in_loaded_file(view), expected):
-            yield _loss_warning("shard-rolled-back", view, "from what looks like an old RDB file", expected)
+        yield _rolled_back_warning(view)
+
+
+def _replicas_of(primary: View, views: Views) -> list[View]:
+    return [view for view in views.values() if view.me.primary_id == primary.id]
+
+
+def _has_witness(primary: View, views: Views) -> bool:
+    """Whether a replica that is in sync now had the shard's data when its primary restarted.
+
+    A replica that has restarted shortly before its primary is no witness, because it may need a full sync for
+    its own reasons.
+    """
+    for replica in _replicas_of(primary, views):
+        head_start = replica.uptime - primary.uptime
+        has_never_restarted = has_exchanged_meet(replica)
+        if replica.in_sync and head_start > 0 and (has_never_restarted or head_start >= _SAME_REBOOT_SECONDS):
+            return True
+    return False
 
 
 def _has_overwritten_a_replica(primary: View, views: Views) -> bool:
     """Whether a primary has restarted from an RDB file, and no replica could continue from that file.
 
-    A clean shutdown waits for the replicas and then saves, so they can continue with a partial sync. After
-    a crash, they are ahead of the file and need a full sync. Redis 6.2 needs one after every restart, but it
-    also has no second replication ID after a restart, so it never counts.
+    A clean shutdown waits for the replicas and then saves, so they continue with a partial sync, and get the
+    file's replication ID as their second one. After a crash, they are ahead of the file and need a full sync,
+    which clears that ID. Redis 6.2 loads no replication ID from a file, so it never counts.
     """
     info = primary.info
-    has_loaded_history = to_int(info.get("second_repl_offset", "")) > 0
-    has_never_replicated = info.get("total_net_repl_input_bytes") == "0"
-    if not (restarted_recently(primary) and has_loaded_history and has_never_replicated):
+    if not restarted_recently(primary) or info.get("aof_enabled") == "1":
         return False
-    had_only_full_syncs = info.get("sync_partial_ok") == "0" and to_int(info.get("sync_full", "")) > 0
-    if info.get("aof_enabled") == "1" or not had_only_full_syncs:
+    has_loaded_history = to_int(info.get("second_repl_offset", "")) > 0 and not has_replicated(primary)
+    if not has_loaded_history:
         return False
-    # The keys that expired while it was down are deleted through the backlog. If they overflow it, even a
-    # clean restart ends in a full sync.
-    deletion_bytes = _MAX_DEL_BYTES * to_int(info.get("rdb_last_load_keys_expired", ""))
-    if deletion_bytes > to_int(info.get("repl_backlog_size", "")):
-        return False
-    # A replica that has restarted too may need a full sync for its own reasons.
-    replicas = [view for view in views.values() if view.me.primary_id == primary.id]
-    return any(replica.in_sync and replica.uptime > primary.uptime for replica in replicas)
+    second_ids = {replica.info.get("master_replid2") for replica in _replicas_of(primary, views)}
+    return info.get("master_replid2") not in second_ids and _has_witness(primary, views)
 
 
-def _lacks_most(key_count: int, expected: int) -> bool:
-    return expected >= _MIN_EXPECTED_KEYS and key_count < expected / 2
+def _lacks_most_keys(primary: View, intact: Sequence[View]) -> bool:
+    # Take the emptiest primary instead of the average, because hash tags can leave whole shards empty.
+    keys_per_slot = min((view.key_count / len(view.me.slots) for view in intact), default=0)
+    expected = round(keys_per_slot * len(primary.me.slots))
+    return expected >= _MIN_EXPECTED_KEYS and primary.key_count < expected / 2
 
 
-def _may_be_persistent(view: View) -> bool:
-    """Whether a server has an AOF or save points. True if it does not show its save points."""
-    return view.info.get("aof_enabled") == "1" or view.config.get("save") != ""
+def _may_be_persistent(primary: View, views: Views) -> bool:
+    """Whether a primary has save points or does not show them, or any node of its shard has an AOF."""
+    shard = [primary, *_replicas_of(primary, views)]
+    return primary.config.get("save") != "" or any(view.info.get("aof_enabled") == "1" for view in shard)
 
 
-def _loss_warning(code: str, view: View, how: str, expected: int) -> Problem:
+def _emptied_warning(primary: View, kind: Kind) -> Problem:
     message = (
-        f"{view.name} restarted {how} {duration(view.uptime)} ago. It has "
-        f"{count_of(view.key_count, 'key')}, but the other primaries suggest at least {expected:,}."
+        f"{primary.name} restarted without its data {duration(primary.uptime)} ago, and may have lost all "
+        "its keys."
     )
-    hint = f"if the keys matter, see 'clusterboot explain {code}'. This warning lasts for an hour"
-    return warning(code, message, view.name, hint=hint)
+    hint = _restore_hint(primary, condition="if they matter")
+    return warning("shard-emptied", message, primary.name, hint=hint, kind=kind)
+
+
+def _rolled_back_warning(primary: View) -> Problem:
+    message = (
+        f"{primary.name} restarted from an RDB file {duration(primary.uptime)} ago, and may have lost newer "
+        "writes."
+    )
+    hint = _restore_hint(primary, condition="only if your backup is newer than that file")
+    return warning("shard-rolled-back", message, primary.name, hint=hint)
+
+
+def _restore_hint(primary: View, condition: str) -> str:
+    """Advise restoring one shard's file. The whole backup would bring back deleted keys in all shards."""
+    return (
+        f"{condition}, run 'clusterboot restore DIR/N.rdb TOPOLOGY --existing keep' with the N that "
+        f"manifest.json lists for {primary.me.slots.phrase}. That also brings back deleted keys, and does "
+        "not repair changed values. This warning lasts an hour"
+    )

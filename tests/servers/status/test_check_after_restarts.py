@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import json
+import re
+import shlex
+
 import pytest
 
 from tests.harness.ready import wait_ready
@@ -105,43 +109,57 @@ def test_a_replica_whose_link_broke_long_before_a_clean_restart_is_not_promoted(
 
 
 @pytest.mark.about("moving")
-def test_a_fall_back_to_an_old_rdb_file_is_a_warning_and_a_clean_restart_is_not(start, server_kind):
+def test_a_crash_with_rdb_files_is_a_warning_whose_hint_restores_only_that_shard(start, server_kind):
     extra = (*RDB, "--repl-diskless-sync-delay", "0")
     nodes = start(6, kind=server_kind, node_timeout=NO_ELECTION, extra=extra)
     file = nodes.file(replicas=1)
     nodes.ready_up(file)
-    for primary, count in enumerate((100, 1000, 1000)):
-        write(nodes, primary, range(count), tag=TAGS[primary])
+    for primary, tag in enumerate(TAGS):
+        write(nodes, primary, range(1000), tag=tag)
 
-    def restart_first_primary():
-        nodes.until(lambda: int(nodes.info(3, "server")["uptime_in_seconds"]) > 2, "its replica is older")
-        nodes.servers.restart(0)
-        nodes.until(lambda: "state=online" in nodes.ok(0, "INFO", "replication"), "its replica has synced")
+    def restart_second_primary():
+        nodes.until(lambda: int(nodes.info(4, "server")["uptime_in_seconds"]) > 2, "its replica is older")
+        nodes.servers.restart(1)
+        nodes.until(lambda: "state=online" in nodes.ok(1, "INFO", "replication"), "its replica has synced")
         wait_ready(nodes.addresses)
 
-    nodes.wait_replicated(0)
-    nodes.shut_down(0)
-    restart_first_primary()
-    assert check_when_ready(file)[1] == [], "this shard has always been the smallest"
+    nodes.wait_replicated(1)
+    nodes.shut_down(1)
+    restart_second_primary()
+    assert check_when_ready(file)[1] == [], "a clean restart"
 
-    write(nodes, 0, range(1000), tag=TAGS[0])
-    nodes.wait_replicated(0)
-    restart_first_primary()
-    assert nodes.ok(3, "DBSIZE") == 100
+    write(nodes, 1, range(1000, 1010), tag=TAGS[1])
+    nodes.wait_replicated(1)
+    backup = nodes.folder / "backup"
+    run("backup", file, backup)
+    assert nodes.ok(0, "DEL", f"{TAGS[0]}key:0") == 1
+    restart_second_primary()
+    assert nodes.ok(4, "DBSIZE") == 1000
     assert check_when_ready(file) == ("warning", ["shard-rolled-back"])
+
+    [problem] = problems(run("status", file, "-o", "json"), "warnings", "shard-rolled-back")
+    command, slots = re.search(r"'clusterboot (.*)' with .* for slots ([\d-]+)\.", problem["hint"]).groups()
+    shards = json.loads((backup / "manifest.json").read_text())["shards"]
+    [name] = [shard["file"] for shard in shards if shard["slots"] == slots]
+    run(*shlex.split(command.replace("DIR/N.rdb", str(backup / name))), "--server", nodes.servers.binary)
+    assert [nodes.ok(primary, "DBSIZE") for primary in range(3)] == [999, 1010, 1000]
 
 
 @pytest.mark.about("growing")
-def test_an_empty_restart_is_no_loss_among_empty_shards_and_only_a_warning_for_a_cache(start, server_kind):
+def test_an_empty_restart_is_a_warning_if_any_shard_has_keys_and_critical_if_all_persist_some(
+    start, server_kind
+):
     nodes = start(3, kind=server_kind, node_timeout=NO_ELECTION)
     file = nodes.file()
     nodes.ready_up(file)
-    write(nodes, 2, range(100), tag=TAGS[2])
     nodes.servers.restart(0)
     wait_ready(nodes.addresses)
     assert check_when_ready(file)[1] == []
 
-    write(nodes, 1, range(100), tag=TAGS[1])
-    assert check_when_ready(file) == ("warning", ["shard-emptied"])
+    write(nodes, 2, range(100), tag=TAGS[2])
     nodes.configure({"save": "3600 1"})
+    assert check_when_ready(file) == ("warning", ["shard-emptied"]), "another shard is empty too"
+    write(nodes, 1, range(100), tag=TAGS[1])
     assert check_when_ready(file) == ("critical", ["shard-emptied"])
+    nodes.configure({"save": ""})
+    assert check_when_ready(file) == ("warning", ["shard-emptied"]), "a cache"
