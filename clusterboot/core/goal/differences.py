@@ -12,7 +12,8 @@ from itertools import chain
 from clusterboot.base.command_lines import REBALANCE, UP
 from clusterboot.base.slots import Slots
 from clusterboot.base.wording import count_of, inflect, join_few, join_words
-from clusterboot.core.goal.majority import unfit_replicas
+from clusterboot.core.goal.majority import successors_without_pins, unfit_replicas
+from clusterboot.core.goal.pins import unpin_remedy
 from clusterboot.core.goal.primaries import more_primaries_hint, primaries_value
 from clusterboot.core.goal.situation import Situation, rebalanced_target
 from clusterboot.core.goal.stages import final_owners, slots_owned_and_wanted
@@ -29,7 +30,7 @@ from clusterboot.core.plan.primary_spread import Domains, crowded_domain
 from clusterboot.core.plan.shared_domains import failure_domains
 from clusterboot.core.plan.shares import SlotsOrWeights, plan_moves, slot_shares
 from clusterboot.core.plan.steps import MoveSlots
-from clusterboot.errors import Kind, Problem, warning
+from clusterboot.errors import Kind, Problem, Remedy, warning
 from clusterboot.topology import Node, Topology
 
 _DEMOTE_HINT = f"run '{REBALANCE}' to turn the extra primaries into replicas"
@@ -102,12 +103,7 @@ def _majority_at_risk(situation: Situation) -> Iterator[Problem]:
         domain_count = len({domains.get(name, name) for name in places})
         if crowded is None or domain_count < 3:
             continue
-        hint = f"run '{REBALANCE}' to spread the primaries out again"
-        successors = _successors_ending_risk(situation, owners, domains)
-        if not successors:
-            successors = unfit_replicas(situation.as_written, places, situation.views, domains)
-            hint = f"to let {join_words(successors)} take over, check cluster-replica-no-failover, maxmemory "
-            hint += f"and masterauth in {inflect('its shard', successors)}. Then run '{REBALANCE}'"
+        successors, remedy = _way_to_spread(situation, owners, domains)
         if successors:
             count = sum(1 for name in owners if domains.get(name) == crowded)
             message = (
@@ -115,8 +111,26 @@ def _majority_at_risk(situation: Situation) -> Iterator[Problem]:
                 "remaining primaries have no majority, so no replica can take over."
             )
             first = successors[0]
-            yield warning("majority-at-risk", message, first, peer=places[first].primary, hint=hint)
+            yield warning("majority-at-risk", message, first, peer=places[first].primary, **remedy)
             return
+
+
+def _way_to_spread(
+    situation: Situation, owners: Collection[str], domains: Domains
+) -> tuple[list[str], Remedy]:
+    """Return the replicas that have to take over so that no domain is crowded, and how to get there."""
+    topology = situation.as_written
+    places = situation.after_run.places
+    if successors := _successors_ending_risk(situation, owners, domains):
+        return successors, Remedy(hint=f"run '{REBALANCE}' to spread the primaries out again")
+    if unfit := unfit_replicas(topology, places, situation.views, domains):
+        hint = f"to let {join_words(unfit)} take over, check cluster-replica-no-failover, maxmemory and "
+        hint += f"masterauth in {inflect('its shard', unfit)}. Then run '{REBALANCE}'"
+        return unfit, Remedy(hint=hint)
+    successors = successors_without_pins(topology, places, situation.views, domains)
+    if remedy := unpin_remedy(topology, places, successors):
+        return successors, remedy
+    return [], Remedy()
 
 
 def _successors_ending_risk(situation: Situation, owners: Collection[str], domains: Domains) -> list[str]:

@@ -80,6 +80,20 @@ def _keeping_majority(topology: Topology, choice: Choice, candidates: Candidates
 
 def unfit_replicas(topology: Topology, places: Places, views: Views, domains: Domains) -> list[str]:
     """Return the replicas that would leave none of the `domains` crowded, but are not fit to take over."""
+    successors = _spreading_successors(topology, places, views, domains)
+    return [name for shard, name in successors.items() if not _is_fit(name, shard, topology, views)]
+
+
+def successors_without_pins(topology: Topology, places: Places, views: Views, domains: Domains) -> list[str]:
+    """Return the replicas that would leave none of the `domains` crowded, if the topology pinned no roles."""
+    nodes = tuple(node._replace(role=None, replica_of=None, slots=None) for node in topology.nodes)
+    return list(_spreading_successors(topology._replace(nodes=nodes), places, views, domains).values())
+
+
+def _spreading_successors(
+    topology: Topology, places: Places, views: Views, domains: Domains
+) -> dict[str, str]:
+    """Return the replica to promote for each primary that has to go, whether or not that replica is fit."""
     nodes = {node.name: node for node in topology.nodes}
     formats = mixed_formats(views)
     replicas = group_pairs((place.primary, nodes[name]) for name, place in places.items())
@@ -89,8 +103,7 @@ def unfit_replicas(topology: Topology, places: Places, views: Views, domains: Do
     for shard, primary in primaries.items():
         candidates[shard] = [primary, *_allowed(primary, replicas.get(shard, []), pinned, formats)]
     choice = fewest_failovers(primaries, candidates, domains) or primaries
-    successors = {shard: node.name for shard, node in choice.items() if node.name != shard}
-    return [name for shard, name in successors.items() if not _is_fit(name, shard, topology, views)]
+    return {shard: node.name for shard, node in choice.items() if node.name != shard}
 
 
 def _allowed(

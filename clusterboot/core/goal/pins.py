@@ -1,17 +1,18 @@
-"""Warns if the roles that a topology pins make a rebalance do something that is rarely meant. Pure."""
+"""Warns if the roles that a topology pins do what is rarely meant, and says how to unpin them. Pure."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from itertools import count
 
+from clusterboot.base.command_lines import REBALANCE
 from clusterboot.base.wording import count_of, join_words, with_verb
 from clusterboot.core.nodes.replication_history import was_promoted
-from clusterboot.core.nodes.views import Views, group_pairs
-from clusterboot.core.plan.placement import declared_primaries, declared_role
+from clusterboot.core.nodes.views import Views
+from clusterboot.core.plan.placement import Places, declared_primaries, declared_role
 from clusterboot.core.plan.steps import Failover
 from clusterboot.core.results import Forecast
-from clusterboot.errors import Problem, warning
+from clusterboot.errors import Problem, Remedy, warning
 from clusterboot.topology import Topology
 
 
@@ -72,13 +73,36 @@ def _pinned_roles_warning(
     hint = (
         "to avoid that, remove 'role' and 'replica_of' from these nodes in the topology, and add if missing:"
     )
+    edits = _shard_edits(topology, forecast.after, [step.node for step in failovers])
+    first = failovers[0]
+    return warning("roles-pinned", message, first.node, peer=first.peer, hint=hint, extra_lines=edits)
+
+
+def unpin_remedy(topology: Topology, places: Places, successors: Sequence[str]) -> Remedy | None:
+    """Return how to let the replicas in `successors` take over, or None if their shards have no pins."""
+    members = {name for successor in successors for name in _shard_of(successor, places)}
+    pinned = [node.name for node in topology.nodes if node.name in members and declared_role(node)]
+    if not pinned:
+        return None
+    start = f"unless you are taking a host out, remove the pinned roles of {join_words(pinned)}"
+    # Without `replicas`, or beside pinned primaries, a node that has no role might count as one more primary.
+    if topology.replicas and not declared_primaries(topology):
+        return Remedy(hint=f"{start} from the topology, and run '{REBALANCE}'")
+    hint = f"{start} ('role', 'replica_of'), add this if missing, and run '{REBALANCE}':"
+    return Remedy(hint=hint, extra_lines=_shard_edits(topology, places, successors))
+
+
+def _shard_edits(topology: Topology, places: Places, names: Sequence[str]) -> tuple[str, ...]:
+    """Return the edits that keep the shard of each node in `names` together, once its roles are unpinned."""
     shard_by_node = {node.name: node.shard for node in topology.nodes}
-    members = group_pairs((place.primary or name, name) for name, place in forecast.after.items())
     unused_names = (f"s{number}" for number in count(1) if f"s{number}" not in shard_by_node.values())
     edits = []
-    for step in failovers:
-        shard = shard_by_node[step.node] or next(unused_names)
-        final_primary = forecast.after[step.node].primary or step.node
-        edits.append(f"'shard: {shard}' to {join_words(members[final_primary])}")
-    first = failovers[0]
-    return warning("roles-pinned", message, first.node, peer=first.peer, hint=hint, extra_lines=tuple(edits))
+    for name in names:
+        shard = shard_by_node[name] or next(unused_names)
+        edits.append(f"'shard: {shard}' to {join_words(_shard_of(name, places))}")
+    return tuple(edits)
+
+
+def _shard_of(name: str, places: Places) -> list[str]:
+    primary = places[name].primary or name
+    return [other for other, place in places.items() if primary in (other, place.primary)]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections import Counter
 from itertools import chain, product
 
@@ -10,11 +11,13 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from clusterboot.base.slots import ALL_SLOTS, split_by_weight
+from clusterboot.core.diagnosis.health import faults_among
 from clusterboot.core.plan.primary_spread import fewest_failovers
 from clusterboot.core.plan.steps import Failover, Plan, Replicate
 from clusterboot.render.words import routine_summary
 from clusterboot.topology import Node
 from tests.core.goal.live_clusters import P, R, assess, file, kinds, live, owners
+from tests.core.goal.test_pins import loaded
 from tests.harness.problem_cases import codes_of
 from tests.models.world import Server, World, examples
 
@@ -64,7 +67,7 @@ CASES = {
     "around a pinned primary": (CROWDED, {"e": P}, ON_HOST_1, "b>a d>c"),
     "around a pinned replica": (CROWDED, {"f": R}, ON_HOST_1, "b>a d>c"),
     "back to the pinned roles": (CROWDED, {"f": P, "e": R}, ON_HOST_1, "f>e"),
-    "pins leave no way": (CROWDED, {"a": P, "e": P}, "", ""),
+    "pins, but two hosts": ("a1b2 c2d1 e1f2", {"a": P, "e": P}, "", ""),
     "two hosts": ("a1b2 c2d1 e1f2", {}, "", ""),
     "four primaries on three hosts": ("a1b2 c1d3 e1f3 g2h3", {}, "", ""),
     "exactly half": ("a1b4 c1d2 e2f3 g3h4", {}, "2 of 4 primaries are on host 10.0.0.1", "b>a"),
@@ -93,6 +96,46 @@ def test_the_hint_is_a_rebalance_and_nothing_says_that_no_action_is_needed():
     assert at_risk.hint == "run 'clusterboot up TOPOLOGY --rebalance' to spread the primaries out again"
     assert routine_summary([failed_over]) == "1 failover, no action needed [failed-over]"
     assert routine_summary(warnings) == ""
+
+
+REPLICA_OF = {replica: {"replica_of": primary} for primary, replica in ("ab", "cd", "ef")}
+SLOTS = {"a": {"slots": "0-5460"}, "c": {"slots": "5461-10922"}, "e": {"slots": "10923-16383"}}
+
+
+@pytest.mark.parametrize(
+    ("keys", "top_keys", "pins"),
+    [
+        ({"d": R, "f": R}, "replicas: 1", "f"),  # host 3 was taken out
+        ({"a": P, "e": P}, "replicas: 1", "e"),
+        ({"b": R, "d": R, "f": R}, "", "e and f"),
+        (REPLICA_OF, "replicas: 1", "e and f"),
+        (REPLICA_OF, "", "e and f"),
+        (REPLICA_OF | SLOTS, "", "e and f"),
+        (SLOTS, "replicas: 1", "e"),
+        (NAMED | {"d": NAMED["d"] | R, "f": NAMED["f"] | R}, "", "f"),
+    ],
+)
+def test_pins_that_keep_the_risk_are_named_and_removing_them_ends_it(keys, top_keys, pins):
+    world = on_hosts(CROWDED)
+    top = loaded(world, keys, top_keys)
+    for rebalance in (True, False):
+        adopted, _ = assess(world, top, rebalance=rebalance)
+        [at_risk] = [problem for problem in adopted.target.warnings if problem.code == "majority-at-risk"]
+        assert at_risk.message.startswith(ON_HOST_1)
+        assert at_risk.hint.startswith(
+            f"unless you are taking a host out, remove the pinned roles of {pins} "
+        )
+    edited = {name: dict(keys.get(name, {})) for name in world.servers}
+    for name in pins.split(" and "):
+        edited[name].pop("role", None)
+        edited[name].pop("replica_of", None)
+    for line in at_risk.extra_lines:
+        shard, *names = re.fullmatch(r"'shard: (\w+)' to (\S+) and (\S+)", line).groups()
+        for name in names:
+            edited[name]["shard"] = shard
+    unpinned = loaded(world, edited, top_keys)
+    assert live(world, unpinned) == [Failover("f", "e", spreads=True)]
+    assert faults_among(assess(world, unpinned, rebalance=False)[0].target.warnings) == []
 
 
 def test_nodes_on_this_machine_share_no_host():
