@@ -6,7 +6,6 @@ the last copy of a shard that has lost its data. Only the primary's past tells t
 
 from __future__ import annotations
 
-import re
 from collections.abc import Mapping
 from math import inf
 
@@ -24,9 +23,19 @@ from clusterboot.core.nodes.waiting_replicas import (
 # After one of these commands, keys may be missing by mistake. A node runs DELSLOTS before it takes another
 # node's slots without their keys.
 _WIPING_COMMANDS = ("flushall", "flushdb", "cluster|delslots")
-# The commands that can remove a key, such as DEL, or RPOP and ZREM when they take the last element. The
-# statistics also count the commands that scripts run.
-_REMOVING_COMMAND = re.compile(r"cmdstat_([\w.]*(?:del|unlink|pop|rem|move|rename|trim)\w*)")
+# A command counts as one that can remove a key if its name contains one of these words. Unlike a list of
+# commands, that covers modules and newer servers. A whole name works too. Add a word only if all commands
+# with it do remove keys, because each of their calls can explain a missing key.
+_REMOVING_WORDS = (
+    "del",  # DEL, GETDEL, JSON.DEL; HDEL, if it takes the last field
+    "unlink",
+    "rename",
+    # These remove a key when they take its last element.
+    "pop",  # RPOP, BLPOP, SPOP, ZPOPMIN
+    "rem",  # LREM, SREM, ZREMRANGEBYSCORE
+    "move",  # LMOVE, SMOVE
+    "trim",  # LTRIM
+)
 _REMOVAL_COUNTERS = ("expired_keys", "evicted_keys", "rdb_last_load_keys_expired")
 
 
@@ -75,8 +84,11 @@ def _most_changes(stats: Mapping[str, str]) -> float:
 
 
 def _count_removing_calls(stats: Mapping[str, str]) -> int:
-    count = 0
-    for field in stats:
-        if match := _REMOVING_COMMAND.fullmatch(field):
-            count += successful_calls(stats, match[1])
-    return count
+    """Count the calls that may have removed a key. The statistics include the commands that scripts run."""
+    commands = [field.removeprefix("cmdstat_") for field in stats if field.startswith("cmdstat_")]
+    return sum(successful_calls(stats, command) for command in commands if _can_remove_keys(command))
+
+
+def _can_remove_keys(command: str) -> bool:
+    is_subcommand = "|" in command  # such as acl|deluser, which removes no key
+    return not is_subcommand and any(word in command for word in _REMOVING_WORDS)

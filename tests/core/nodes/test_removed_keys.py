@@ -97,6 +97,19 @@ def test_only_a_primary_that_had_the_keys_and_has_removed_keys_explains_them(
     assert is_explained(views_of(shard(primary, replica)), stats) == removed
 
 
+@pytest.mark.parametrize(
+    ("commands", "removed"),
+    [
+        ("del getdel hdel json.del unlink rename rpop zpopmin lrem zremrangebyrank lmove ltrim", True),
+        ("set get expire xadd acl|deluser function|delete", False),
+    ],
+)
+def test_a_command_counts_by_its_name(commands, removed):
+    views = views_of(shard(OLD, REBOOTED))
+    for command in commands.split():
+        assert is_explained(views, CHANGED | {f"cmdstat_{command}": "calls=1"}) == removed, command
+
+
 def test_another_server_at_the_address_of_the_primary_explains_nothing():
     world = shard(OLD, REBOOTED)
     world["p2"].info = OLD
