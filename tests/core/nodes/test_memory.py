@@ -139,8 +139,9 @@ def test_a_primary_that_refuses_writes_is_not_warned_about() -> None:
         ("101 89", "noeviction", 0, []),  # it is not Ready instead
         ("100 100", "allkeys-lru", 0, []),
         ("100 10", "allkeys-lru", 0, []),
-        ("100 100", "volatile-lru", 11, []),
-        ("100 100", "volatile-lru", 10, ["memory-low"]),
+        ("100 100", "volatile-lru", 100, []),
+        ("100 100", "volatile-lru", 99, ["memory-low"]),
+        ("89 89", "volatile-lru", 0, []),
     ],
 )
 def test_a_nearly_full_primary_is_a_fault_only_if_it_cannot_evict(used, policy, with_ttl, faults):
