@@ -13,8 +13,9 @@ from clusterboot.base.deadline import LONG_PAUSE_SECONDS, Deadline
 from clusterboot.base.slots import NO_SLOTS, Slots, union
 from clusterboot.base.wording import count_of
 from clusterboot.core.application.settings import Layout
-from clusterboot.core.control.other_run import other_run_warning
-from clusterboot.core.diagnosis.health import faults_among, service_of
+from clusterboot.core.control.other_run import other_run_warning, with_many_clients
+from clusterboot.core.diagnosis.health import faults_for_monitors, service_of
+from clusterboot.core.diagnosis.overdue_pongs import overdue_pong_warnings
 from clusterboot.core.diagnosis.priority import beside_other_run, may_come_from_other_run, prioritize
 from clusterboot.core.diagnosis.reasons import Findings, memory_problems, missing_slots_problem
 from clusterboot.core.diagnosis.slow_nodes import slow_node_warnings
@@ -25,6 +26,7 @@ from clusterboot.core.goal.node_rows import node_rows
 from clusterboot.core.keys import unserved_keys
 from clusterboot.core.keys.compare_replicas import with_replica_diffs
 from clusterboot.core.nodes.borrowed import Settings, with_marks
+from clusterboot.core.nodes.connection_limit import connection_limit_warnings
 from clusterboot.core.nodes.leftover_settings import borrowed_setting_warnings, unmarked_setting_warnings
 from clusterboot.core.nodes.masterauth import primary_by_replica
 from clusterboot.core.nodes.memory import memory_warnings
@@ -119,9 +121,9 @@ async def status(
                 break
     if for_clients:
         result = await _with_application_warnings(result, fleet, views, until)
-    faults = (*result.verdict.reasons, *faults_among(result.warnings))
+    faults = (*result.verdict.reasons, *faults_for_monitors(result.warnings))
     if not watching or any(may_come_from_other_run(problem) for problem in faults):
-        result = await _with_other_run(result, fleet, views)
+        result = await _with_other_run(result, fleet, views, is_healthy=not faults)
     if timed:
         members_look = look._replace(views=views)
         result = await _with_activity(result, fleet, members_look, until)
@@ -193,11 +195,13 @@ async def _result_of_look(
     if away_ids:
         problems += _lost_slot_problems(views)
     problems += lossy_restart_warnings(views)
+    problems += await _overdue_pong_warnings(fleet, views, until)
     problems += goal.warnings
     problems += await _open_slot_warnings(fleet, views, until)
     problems += members.leaving.pending_warnings()
     problems += members.leaving.warnings
     problems += memory_warnings(topology, views)
+    problems += connection_limit_warnings(views)
     problems += await _running_move_warnings(fleet, views)
     if for_clients:
         problems += await _unserved_key_warnings(fleet, views)
@@ -261,10 +265,13 @@ async def _with_application_warnings(
     return result._replace(warnings=(*result.warnings, *warnings))
 
 
-async def _with_other_run(result: StatusResult, fleet: Asker, views: Views) -> StatusResult:
+async def _with_other_run(
+    result: StatusResult, fleet: Asker, views: Views, *, is_healthy: bool
+) -> StatusResult:
     """Return the result. If another run is active, a warning about that run comes before all others."""
     problems = result.verdict.reasons + result.warnings
-    other_run = await other_run_warning(fleet, views, problems)
+    spared = with_many_clients(views) if is_healthy else ()
+    other_run = await other_run_warning(fleet, views, problems, spared)
     if other_run is None:
         return result
     return result._replace(warnings=(other_run, *beside_other_run(result.warnings)), other_run=other_run)
@@ -340,6 +347,16 @@ async def _open_slot_warnings(fleet: Asker, views: Views, until: float) -> Itera
     second_look = await look_at(fleet, views, until=until)
     confirmed = confirmed_stale_slots(views, second_look.views)
     return preflight.stale_slot_warnings(confirmed)
+
+
+async def _overdue_pong_warnings(fleet: Asker, views: Views, until: float) -> Iterable[Problem]:
+    """Return a warning about overdue pongs. Looks twice, because a paused node may have just resumed."""
+    warnings = list(overdue_pong_warnings(views))
+    if not warnings:
+        return ()
+    await asyncio.sleep(RECHECK_SECONDS)
+    second_look = await look_at(fleet, views, until=until)
+    return warnings if second_look.away else overdue_pong_warnings(second_look.views)
 
 
 async def _running_move_warnings(fleet: Asker, views: Views) -> Iterable[Problem]:

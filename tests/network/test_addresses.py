@@ -96,6 +96,53 @@ def test_the_hint_for_a_node_that_has_moved_corrects_it_and_survives_its_next_mo
             assert hosts_for_clients(hosts, moved) <= set(hosts.ips)
 
 
+def wait_for_check(hosts: Hosts, start: str) -> None:
+    """Wait until the check's line starts like this. A pong is overdue only after the node timeout."""
+
+    def line() -> str:
+        return hosts.clusterboot("status", hosts.file(), "--check", exit=None).out
+
+    wait_until(lambda: line().startswith(start), f"the check says: {start}", 60)
+
+
+@pytest.mark.parametrize("kind", ["redis62", "redis810", "valkey80", "valkey91"])
+def test_a_primary_that_announces_its_old_address_is_an_outage_until_the_hint_is_followed(kind: str) -> None:
+    """Its peers get its pings, so they never flag it, and list it as connected while they dial."""
+    extra = {0: ["--cluster-announce-ip", "10.213.0.1"]}
+    with Hosts(need(kind), 3, node_timeout=5000, extra=extra) as hosts:
+        hosts.clusterboot("up", hosts.file())
+        hosts.kill(0)
+        hosts.ips[0] = "10.213.0.21"
+        hosts.move(0, hosts.ips[0])
+        hosts.restart(0)
+        wait_for_check(
+            hosts,
+            "CRITICAL: 5,461 slots not served; a has cluster-announce-ip 10.213.0.1, where neither its peers "
+            "nor clients reach it. [announced-unreachable]\n",
+        )
+        up = hosts.clusterboot("up", hosts.file(), "--timeout", "8", "-o", "json", exit=4)
+        assert "announced-unreachable" in up.codes()
+
+        status = hosts.clusterboot("status", hosts.file(), "-o", "json", exit=4)
+        [problem] = status.json()["reasons"]
+        assert all(hosts_for_clients(hosts, index) for index in range(3))  # fills the caches
+        for command in problem["commands"]:
+            hosts.clusterboot(*shlex.split(command)[1:])
+        hosts.clusterboot("status", hosts.file(), "--wait", "60")
+        assert [hosts_for_clients(hosts, index) for index in range(3)] == [set(hosts.ips)] * 3
+
+
+@pytest.mark.parametrize("kind", ["redis62", "valkey91"])
+def test_a_blocked_bus_port_is_only_a_warning_while_clients_are_served(kind: str) -> None:
+    with Hosts(need(kind), 3, node_timeout=5000) as hosts:
+        hosts.clusterboot("up", hosts.file())
+        hosts.drop(0, "tcp dport 16379")
+        wait_for_check(hosts, "WARNING: all slots served; a most likely cannot be reached on its bus port")
+        assert "pong-overdue" in hosts.clusterboot("status", hosts.file(), "-o", "json").codes("warnings")
+        hosts.mend(0)
+        wait_for_check(hosts, "OK")
+
+
 def test_nodes_that_give_clients_one_address_can_be_read_from_that_address() -> None:
     """As with NodePorts: a fourth host forwards one port to each node, and all nodes have one bus port."""
     balancer = "10.213.0.4"

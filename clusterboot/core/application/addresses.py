@@ -23,6 +23,7 @@ from clusterboot.core.nodes.addressing import (
     ANNOUNCE_PORT,
     ENDPOINT_TYPE,
     MUST_BE_FIXED,
+    needs_port_with_host,
     setting_name,
 )
 from clusterboot.core.nodes.views import View, Views, group_pairs, to_int
@@ -220,10 +221,7 @@ def _announce_remedy(group: Sequence[Redirect]) -> Remedy:
         changes = changes_by_node.setdefault(node.name, {})
         if host not in (view.ip, node.host):
             changes[_setting_for_host(view, host)] = view.ip
-        # On Valkey 8, set the port even if it is correct. Valkey 8 caches its reply to CLUSTER SLOTS, and a
-        # new port clears that cache, but a new host does not.
-        caches_slots = view.kind == "valkey" and view.version.major == 8
-        if port != node.port or caches_slots:
+        if port != node.port or needs_port_with_host(view):
             changes[setting_name(ANNOUNCE_PORT, view)] = node.port
     pins_ip = any(setting in _HOST_SETTINGS for changes in changes_by_node.values() for setting in changes)
     caveat = f" ({MUST_BE_FIXED})" if pins_ip else ""

@@ -342,12 +342,15 @@ async def find_other_run(fleet: Asker, views: Views, own: Lock | None = None) ->
     return await _find_active_run(fleet, _arbiters(views), own_token)
 
 
-async def spot_other_run(fleet: Asker, views: Views, seconds: float) -> Problem | None:
-    """Like `find_other_run`, but skip nodes that do not answer in `seconds`. So None proves nothing.
+async def spot_other_run(
+    fleet: Asker, views: Views, seconds: float, spared: Collection[str]
+) -> Problem | None:
+    """Like `find_other_run`, but skip the nodes in `spared`, and those that do not answer in `seconds`.
 
-    The other run may be restarting one of the arbiters right now.
+    So None proves nothing. The other run may be restarting one of the arbiters right now.
     """
-    replies, _ = await ask_all(_arbiters(views), lambda node: fleet.ask(node, _LIST_RUNS, timeout=seconds))
+    arbiters = [name for name in _arbiters(views) if name not in spared]
+    replies, _ = await ask_all(arbiters, lambda node: fleet.ask(node, _LIST_RUNS, timeout=seconds))
     return _active_run(_connections_in(replies))
 
 

@@ -29,7 +29,7 @@ from clusterboot.core.diagnosis.bus import (
     nodes_of,
     peers_of,
 )
-from clusterboot.core.nodes.addressing import ANNOUNCE_IP
+from clusterboot.core.nodes.addressing import ANNOUNCE_IP, ANNOUNCE_PORT, needs_port_with_host, setting_name
 from clusterboot.errors import Lasting, Problem
 
 _CLEAREST_FIRST: tuple[GapKind, ...] = ("handshake", "noaddr", "fail", "fail?", "down", "one-sided", "met")
@@ -133,6 +133,30 @@ def more_gaps_problem(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> 
     return bus_problem("bus-unreachable", message, node=gaps[0].peer, peer=gaps[0].node, hint=hint)
 
 
+def announces_old_address(bus: BusView, gap: Gap) -> bool:
+    """Return whether `gap.peer` announces an IP address that works neither for its peers nor for clients."""
+    view = bus.views[gap.peer]
+    is_misdirected = view.id in bus.views[gap.node].misdirected
+    host = gap.address.host
+    return is_misdirected and host != view.ip and _can_announce_reached_ip(bus, gap.peer, wrong_host=host)
+
+
+def old_announcement_problem(bus: BusView, gaps: Sequence[Gap]) -> Problem:
+    """Return the problem for nodes that have moved, and still announce their old address."""
+    names = peers_of(gaps)
+    name, *others = names
+    message = (
+        f"{name} has {ANNOUNCE_IP} {gaps[0].address.host}, where neither its peers nor clients reach it."
+    )
+    if others:
+        message += f" {with_verb(others, 'has')} the same problem."
+    hint = (
+        "announce the current address, also in the config file. If it may change again, set it at each start:"
+    )
+    commands = _announce_reached_ip_lines(bus, names)
+    return bus_problem("announced-unreachable", message, name, hint=hint, commands=commands)
+
+
 def announced_address_problem(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Problem:
     """Return the problem for nodes that do not answer at their announced addresses, as happens with NAT."""
     name, *other_peers = peers_of(gaps)
@@ -168,11 +192,21 @@ def _announce_advice(bus: BusView, gaps: Sequence[Gap]) -> tuple[str, tuple[str,
     names = [name for name in bus.names if name in suspect_hosts]
     who = each_node_or_names(bus, names)
     if all(_can_announce_reached_ip(bus, name, suspect_hosts[name]) for name in names):
-        commands = config_set_lines({name: {ANNOUNCE_IP: bus.views[name].ip} for name in names})
+        commands = _announce_reached_ip_lines(bus, names)
         advice = f"make {who} announce the address that clusterboot used, which must be a fixed one"
         return f"{advice}, also in the config file", commands
     advice = f"set {ANNOUNCE_IP} (and -port, -bus-port) on {who} to a fixed address that all nodes can reach"
     return f"{advice}, and set 'announce' in the topology to match", ()
+
+
+def _announce_reached_ip_lines(bus: BusView, names: Sequence[str]) -> tuple[str, ...]:
+    settings: dict[str, dict[str, object]] = {}
+    for name in names:
+        view = bus.views[name]
+        settings[name] = {ANNOUNCE_IP: view.ip}
+        if needs_port_with_host(view):
+            settings[name][setting_name(ANNOUNCE_PORT, view)] = view.me.port
+    return config_set_lines(settings)
 
 
 def each_node_or_names(bus: BusView, names: Sequence[str]) -> str:

@@ -134,6 +134,13 @@ def _former_address(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> It
         yield gap_problems.moved_problem(bus, moved, evidence), moved
 
 
+def _announced_old_address(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Iterator[Explanation]:
+    if outdated := [gap for gap in gaps if gap_problems.announces_old_address(bus, gap)]:
+        peers = set(peers_of(outdated))
+        explained = [gap for gap in gaps if gap.peer in peers]
+        yield gap_problems.old_announcement_problem(bus, outdated), explained
+
+
 def _announced_address(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Iterator[Explanation]:
     elsewhere: list[Gap] = []
     for name, group in gaps_by_peer(gaps).items():
@@ -252,6 +259,7 @@ _RULES: tuple[Rule, ...] = (
     _mapped_ports,
     _other_source_address,
     _former_address,
+    _announced_old_address,
     _announced_address,
     _untrusted_certificate,
     _network_split,

@@ -10,12 +10,13 @@ Ready says whether the cluster matches its topology. Health says how much the ap
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Literal, NamedTuple
 
 from clusterboot.base.causes import Cause
 from clusterboot.base.slots import ALL_SLOTS, NO_SLOTS, Slots, union
-from clusterboot.base.wording import inflect, with_verb
+from clusterboot.base.wording import count_of, inflect, join_words, with_verb
 from clusterboot.core.nodes.memory import is_full
 from clusterboot.core.nodes.views import View, Views
 from clusterboot.errors import Kind, Lasting, Problem, Urgency
@@ -26,6 +27,19 @@ Level = Literal["ok", "warning", "critical", "unknown"]
 _NO_FAULT = (Kind.FAILOVER, Kind.NOTE, Kind.NOT_PERMITTED)
 # A server that fails for one of these causes cannot serve any client, even if other nodes still see it.
 _NOT_SERVING = Cause.SILENT | Cause.LOADING | Cause.BUSY | Cause.CLUSTER_DISABLED
+# What one node does, and what several do.
+_SYMPTOMS = {
+    Cause.NOT_LISTENING: ("refuses connections", "refuse connections"),
+    Cause.HUNG_UP: ("closes connections", "close connections"),
+    Cause.TIMED_OUT: ("does not answer", "do not answer"),
+    Cause.SILENT: ("does not answer", "do not answer"),
+    Cause.NO_ROUTE: ("is unreachable", "are unreachable"),
+    Cause.UNRESOLVED: ("does not resolve", "do not resolve"),
+    Cause.LOADING: ("is loading data", "are loading data"),
+    Cause.TOO_MANY_CLIENTS: ("has too many clients", "have too many clients"),
+    Cause.WRONG_LOGIN: ("rejects the login", "reject the login"),
+}
+_OTHER_SYMPTOM = ("gives an error", "give an error")
 
 
 class Service(NamedTuple):
@@ -57,10 +71,11 @@ def service_of(
     The slots in `handed_over` are served, although no view shows that.
     """
     if not views:
-        return Service("unknown", "no node can be queried")
+        return Service("unknown", f"no node can be queried{_what_all_did(away)}")
     if mesh_only:
         return Service("ok", "a mesh without slots")
-    serving = [view for view in views.primaries if view.state_ok]
+    misdirected = {node_id for view in views.values() for node_id in view.misdirected}
+    serving = [view for view in views.primaries if view.state_ok and view.id not in misdirected]
     # A slot that is moving may have no owner in this look, because the nodes are not read at the same moment.
     served = union(view.me.slots | view.me.open_slots for view in serving)
     missing = served.complement() - handed_over
@@ -77,6 +92,15 @@ def service_of(
         summary = f"cannot tell whether {len(missing):,} of the slots {inflect('is', missing)} served"
         return Service("unknown", summary, nodes=_owners(missing, views, ids))
     return Service("ok", "all slots served")
+
+
+def _what_all_did(away: Mapping[str, Problem]) -> str:
+    """Return a clause such as ": all 6 refuse connections", which tells an outage from a monitor's fault."""
+    if len(away) < 2:
+        return ""  # its own problem says it
+    counts = Counter(_SYMPTOMS.get(problem.cause, _OTHER_SYMPTOM) for problem in away.values())
+    phrases = [count_of(count, *symptom) for symptom, count in counts.most_common()]
+    return f": all {phrases[0]}" if len(phrases) == 1 else f": {join_words(phrases)}"
 
 
 def refuses_writes(primary: View) -> bool:
@@ -116,6 +140,11 @@ def faults_among(warnings: Iterable[Problem]) -> list[Problem]:
     return [problem for problem in warnings if problem.kind not in _NO_FAULT]
 
 
+def faults_for_monitors(warnings: Iterable[Problem]) -> list[Problem]:
+    """Like `faults_among`, but without the warnings about a shape that the user has chosen."""
+    return [problem for problem in faults_among(warnings) if problem.lasting is not Lasting.BY_DESIGN]
+
+
 def health_of(
     service: Service,
     reasons: Sequence[Problem],
@@ -126,8 +155,7 @@ def health_of(
 
     `other_run` is the warning about an active `roll` or `up --rebalance`, and is also among the `warnings`.
     """
-    faults = [problem for problem in faults_among(warnings) if problem.lasting is not Lasting.BY_DESIGN]
-    health = _health_with(service, reasons, problems=(*reasons, *faults))
+    health = _health_with(service, reasons, problems=(*reasons, *faults_for_monitors(warnings)))
     if other_run and health.problems[0] != other_run:
         # The line has room for only one problem, but must always say that the run is active.
         return health._replace(summary=f"{health.summary}, a 'roll' or 'up --rebalance' is running")

@@ -172,6 +172,14 @@ def setting_name(setting: str, view: View) -> str:
     return setting
 
 
+def needs_port_with_host(view: View) -> bool:
+    """Whether a new host to announce must come with the port, even if that is correct.
+
+    Valkey 8 caches its reply to CLUSTER SLOTS. Setting the port clears that cache, but a new host does not.
+    """
+    return view.kind == "valkey" and view.version.major == 8
+
+
 def _may_be_equal(value: str, other: str) -> bool:
     """Whether two values may be the same. A hostname may match any address, since the nodes resolve it."""
     from ipaddress import ip_address

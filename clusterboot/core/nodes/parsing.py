@@ -29,6 +29,8 @@ _PING_PONG = re.compile(
     r"(?P<pong_received>\d{1,15}) ",
     re.ASCII | re.MULTILINE,
 )
+# The same line if the ping is unanswered. Skipping the other lines is much faster in a large cluster.
+_UNANSWERED_PING = re.compile(r"\n(?P<id>\w+) \S+ \S+ \S+ (?P<ping_sent>[1-9]\d{0,14}) ", re.ASCII)
 # Max lines in one CLUSTER NODES reply.
 _MAX_LINES = 20_000
 # Milliseconds allowed for a pong: a node that is busy with a slow command answers late.
@@ -94,13 +96,16 @@ _INFO_FIELDS = {
     "aof_last_write_status",
     "aof_rewrite_in_progress",
     "aof_rewrites",
+    # Clients
+    "blocked_clients",
+    "cluster_connections",
+    "connected_clients",
+    "maxclients",
     # Statistics
     "blessed_keys",
-    "blocked_clients",
     "instantaneous_ops_per_sec",
     "total_net_repl_input_bytes",
     "sync_full",
-    "sync_partial_ok",
     "evicted_keys",
     "expired_keys",
     "expired_subkeys",
@@ -218,6 +223,17 @@ def _server_time(reply: str) -> int:
     for _, ping_ms, pong_ms in _PING_PONG.findall(reply):
         times += [int(ping_ms), int(pong_ms)]
     return max(times, default=0)
+
+
+def overdue_pong_ids(reply: str, view: View) -> frozenset[str]:
+    """Return the IDs of the peers whose pong a node has awaited for longer than its node timeout.
+
+    `reply` is the node's CLUSTER NODES reply. Only the node's own clock counts, which `view` has from INFO.
+    """
+    now_ms = to_int(view.info.get("server_time_usec", "")) // 1000
+    cutoff_ms = now_ms - 1000 * view.node_timeout
+    pings = _UNANSWERED_PING.findall(f"\n{reply}")
+    return frozenset(id_ for id_, ping_ms in pings if int(ping_ms) < cutoff_ms)
 
 
 def never_answered_ids(reply: str) -> set[str]:

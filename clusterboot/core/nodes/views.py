@@ -154,6 +154,10 @@ class View:
     # A key-by-key comparison with its sync source. It is made only when a command first queries the nodes.
     difference: KeyDifference | None = None
     last_heard: Mapping[str, float] = field(default_factory=dict)  # see `parsing.last_pong_times`
+    # The IDs of the peers whose pong it has awaited for longer than its node timeout.
+    overdue_pongs: frozenset[str] = frozenset()
+    # Of those, the ones whose clients it sends to an address that accepts no connection.
+    misdirected: frozenset[str] = frozenset()
 
     @property
     def key_count(self) -> int:

@@ -7,7 +7,6 @@ import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 
-from clusterboot.base.addresses import Endpoint
 from clusterboot.base.x509 import Certificate
 from clusterboot.core.application import addresses
 from clusterboot.core.application.certificates import client_expiry_warnings, expiry_warnings
@@ -15,17 +14,12 @@ from clusterboot.core.application.families import mixed_family_warnings
 from clusterboot.core.nodes.views import Views, to_int
 from clusterboot.core.observe.local_addresses import read_local_addresses
 from clusterboot.core.observe.look import look_at
+from clusterboot.core.observe.reachable import MAX_PROBES, PROBE_SECONDS, reachable_among
 from clusterboot.errors import Kind, Problem, warning
 from clusterboot.topology import Topology
 from clusterboot.topology.address import MAX_PORT
 from clusterboot.wire.ask import CLUSTER_INFO, Asker, ask_all
-from clusterboot.wire.resolve import probe_port
 from clusterboot.wire.tls import certificates_in_file, read_certificate, unverified_context
-
-# Long enough for TCP to resend a lost SYN once.
-_PROBE_SECONDS = 1.5
-# Max concurrent probes. Their sockets must fit within the open files that `wire/open_files` reserves.
-_MAX_PROBES = 64
 
 # Each node's certificate chain, by name. A chain starts with the node's own certificate.
 Chains = Mapping[str, Sequence[Certificate]]
@@ -69,7 +63,7 @@ async def _address_warnings(fleet: Asker, topology: Topology, views: Views, chai
         tls_warnings += addresses.tls_address_warnings(redirects, verified_certificates)
         # `tls_address_warnings` has covered the redirects to plaintext ports.
         redirects = [redirect for redirect in redirects if not redirect.is_plaintext]
-    reachable = await _reachable(list(addresses.addresses_to_probe(redirects)))
+    reachable = await reachable_among(list(addresses.addresses_to_probe(redirects)))
     dialed = {redirect.node.name: redirect.reached for redirect in redirects if redirect.is_suspect}
     local_addresses = await read_local_addresses(fleet, dialed)
     direct = {name for name, address in local_addresses.items() if address == dialed[name]}
@@ -79,24 +73,6 @@ async def _address_warnings(fleet: Asker, topology: Topology, views: Views, chai
         *mixed_family_warnings(hosts, views),
         *tls_warnings,
     ]
-
-
-async def _reachable(endpoints: Sequence[Endpoint]) -> set[Endpoint]:
-    """Return the endpoints that accept a connection.
-
-    Nothing is sent over these connections, because the endpoints come from the nodes' replies.
-    """
-    gate = asyncio.Semaphore(_MAX_PROBES)
-
-    async def is_open(endpoint: Endpoint) -> bool:
-        async with gate:
-            if endpoint.port > MAX_PORT:
-                return False
-            state = await probe_port(endpoint.host, endpoint.port, _PROBE_SECONDS)
-            return state == "open"
-
-    results = await asyncio.gather(*(is_open(endpoint) for endpoint in endpoints))
-    return {endpoint for endpoint, accepts in zip(endpoints, results, strict=True) if accepts}
 
 
 async def _session_chains(fleet: Asker, views: Views) -> Chains:
@@ -121,7 +97,7 @@ async def _tls_port_chains(views: Views) -> Chains:
         return {}
     chains = {}  # filled as the nodes answer, so that a timeout keeps the certificates read so far
     context = unverified_context()
-    gate = asyncio.Semaphore(_MAX_PROBES)
+    gate = asyncio.Semaphore(MAX_PROBES)
 
     async def record_chain(name: str) -> None:
         async with gate:
@@ -130,6 +106,6 @@ async def _tls_port_chains(views: Views) -> Chains:
                 chains[name] = [certificate]
 
     with suppress(TimeoutError):
-        async with asyncio.timeout(_PROBE_SECONDS):
+        async with asyncio.timeout(PROBE_SECONDS):
             await asyncio.gather(*(record_chain(name) for name in names))
     return {name: chains[name] for name in names if name in chains}  # in the order of `views`

@@ -315,7 +315,7 @@ class _Investigation:
             # First, record which peers answer. If the node has rejected CLUSTER LINKS, that can be guessed.
             if isinstance(links, list):
                 lines = with_unlinked(lines, links)
-            elif self._views[name].just_restarted:
+            elif self._views[name].just_restarted or self._views[name].misdirected:
                 lines = with_silent(lines, as_text(nodes), parse_fields(info))
             linked = {line.id for line in lines if line.healthy and line.id in self._name_by_id}
             self.evidence.healed.update((name, self._name_by_id[id_]) for id_ in linked)

@@ -32,13 +32,18 @@ from clusterboot.wire.replies import ENABLE_CLUSTER, Command, Rejected, Reply, e
 # one tick of the servers' 100 ms cron, and the screen can show every link as it is established.
 SMALL_CLUSTER = 64
 # Every look sends each node one CONFIG GET per pattern, because only Redis 7.0 and later accept several
-# patterns in one command.
-# The second pattern matches repl-backlog-*, repl-diskless-* and replica-serve-stale-data.
-# The last pattern matches tls-port, tls-cluster and tls-replication. A plain tls-* would also return the
-# passwords of key files.
-_CONFIG_PATTERNS = ("cluster-*", "repl*-[bd][ai][cst]*", "master*", "requirepass", "tls-[cpr][leo][upr]*")
+# patterns in one command. The TLS settings are named, because tls-* would return the passwords of key files.
+_CONFIG_PATTERNS = (
+    "cluster-*",
+    "repl*",
+    "master*",
+    "requirepass",
+    "tls-cluster",
+    "tls-port",
+    "tls-replication",
+)
 # The settings that a view keeps from the replies. Either clusterboot's checks read them, or a run changes
-# them temporarily.
+# them temporarily. To read another one, add it here, and above too if no pattern matches it.
 _KEPT_SETTINGS = {
     *SETTINGS,
     "cluster-announce-ip",
@@ -119,7 +124,7 @@ async def survey(fleet: Asker, name: str, gate: AbstractAsyncContextManager[obje
     if _needs_history(view):
         view = await _with_history(fleet, view)
     last_heard = parsing.last_pong_times(as_text(nodes), view)
-    return replace(view, last_heard=last_heard) if last_heard else view
+    return replace(view, last_heard=last_heard, overdue_pongs=parsing.overdue_pong_ids(as_text(nodes), view))
 
 
 def _needs_history(view: View) -> bool:
@@ -283,6 +288,9 @@ def with_peers(fleet: Asker, view: View, cluster: Reply, nodes: Reply) -> View:
         # Mark the peers that have never answered as disconnected. With TLS 1.3, a node lists a link as
         # connected until the peer has rejected the node's certificate.
         peers = parsing.with_disconnected(peers, parsing.never_answered_ids(as_text(nodes)))
+    if view.misdirected:
+        # A look has found that these links are lost. They stay so until the peer answers.
+        peers = parsing.with_disconnected(peers, view.misdirected & parsing.silent_ids(as_text(nodes)))
     return replace(view, peers=peers, cluster=parsing.parse_fields(cluster))
 
 

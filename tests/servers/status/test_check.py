@@ -6,6 +6,7 @@ import asyncio
 import os
 import subprocess
 import sys
+from contextlib import ExitStack
 
 import pytest
 
@@ -18,6 +19,7 @@ from tests.docs.pages import PAGES, blocks
 from tests.harness.asking import asking
 from tests.harness.cli import environment, program
 from tests.harness.ready import wait_ready
+from tests.harness.resp import Connection
 from tests.harness.servers import free_ports
 from tests.servers.pool import run
 
@@ -204,16 +206,38 @@ def test_the_check_warns_before_a_primary_is_full_unless_it_evicts(start, server
     run("status", file, "--check")
 
 
+@pytest.mark.about("forming")
+def test_the_check_warns_before_a_node_turns_clients_away(start, server_kind):
+    nodes = start(2, kind=server_kind)
+    file = nodes.file(replicas=1)
+    nodes.ready_up(file)
+    nodes.ok(0, "CONFIG", "SET", "maxclients", "100")
+    with ExitStack() as clients:
+
+        def connect(count):
+            for _ in range(count):
+                assert clients.enter_context(Connection(nodes.addresses[0])).call("PING") == "PONG"
+
+        connect(80)
+        run("status", file, "--check")
+        connect(6)  # with the check, the replica and two links of the cluster bus, that makes 90
+        assert "[connections-low]" in run("status", file, "--check", exit=1).out
+        nodes.ok(0, "CONFIG", "SET", "maxclients", "200")
+        run("status", file, "--check")
+
+
 @pytest.mark.about("clusterboot")
 def test_a_cluster_that_cannot_be_reached_is_unknown(start, server_kind):
     monitor = monitored(start, server_kind)
     nodes = monitor.nodes
     for index in range(6):
         nodes.ok(index, "CONFIG", "SET", "requirepass", "a-secret")
-    monitor.assert_reports(3, "UNKNOWN: no node can be queried; ", "auth-required")
+    monitor.assert_reports(3, "UNKNOWN: no node can be queried: all 6 reject the login; ", "auth-required")
     for index in range(6):
         nodes.servers.kill(index)
-    monitor.assert_reports(3, "UNKNOWN: no node can be queried; ", "connection-refused")
+    monitor.assert_reports(
+        3, "UNKNOWN: no node can be queried: all 6 refuse connections; ", "connection-refused"
+    )
 
 
 @pytest.mark.parametrize(

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import signal
+from contextlib import ExitStack
 
 import pytest
 
+import clusterboot
 from tests.harness.cli import launch
+from tests.harness.resp import Connection
 from tests.harness.servers import DELETES_KEYS
 from tests.servers.conftest import Start, Take
 from tests.servers.pool import Nodes, finish, read_until, run
@@ -38,6 +41,27 @@ def test_a_check_counts_slot_by_slot_only_on_a_node_with_unserved_keys(nodes: Ta
     left_over(two, 1, _SLOT, ("SET", keys_in(_SLOT, 2)[1], "x"))
     codes = run("status", two.file(), "-o", "json").codes("warnings")
     assert ("keys-unserved" in codes) == (two.kind in DELETES_KEYS)
+
+
+@pytest.mark.about("clusterboot")
+def test_a_node_with_many_clients_lists_them_only_if_something_is_wrong(
+    nodes: Take, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    two = with_keys(nodes(2))
+    two.ok(1, "CONFIG", "RESETSTAT")
+    monkeypatch.setattr("clusterboot.core.control.other_run._MANY_CLIENTS", 10)
+
+    def have_listed() -> list[bool]:
+        return ["client|list" in two.ok(index, "INFO", "commandstats") for index in range(2)]
+
+    with ExitStack() as clients:
+        for _ in range(11):
+            clients.enter_context(Connection(two.addresses[0])).call("PING")
+        assert "few-primaries" in [problem.code for problem in clusterboot.status(two.file()).warnings]
+        assert have_listed() == [False, True]
+        two.ok(1, "CONFIG", "SET", "min-replicas-to-write", "1")
+        assert not clusterboot.status(two.file()).ready
+        assert have_listed() == [True, True]
 
 
 def test_the_statistics_of_all_slots_and_databases_fit_in_one_reply(start: Start) -> None:

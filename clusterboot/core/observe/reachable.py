@@ -1,0 +1,51 @@
+"""Tries the addresses to which nodes send clients."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from math import inf
+
+from clusterboot.base.addresses import Endpoint
+from clusterboot.core.diagnosis.overdue_pongs import doubtful_addresses, with_misdirected
+from clusterboot.core.nodes.views import Views
+from clusterboot.topology.address import MAX_PORT
+from clusterboot.wire.ask import now
+from clusterboot.wire.resolve import probe_port
+
+# Long enough for TCP to resend a lost SYN once.
+PROBE_SECONDS = 1.5
+_MIN_PROBE_SECONDS = 0.1
+# Max concurrent probes. Their sockets must fit within the open files that `wire/open_files` reserves.
+MAX_PROBES = 64
+
+
+async def reachable_among(endpoints: Sequence[Endpoint], seconds: float = PROBE_SECONDS) -> set[Endpoint]:
+    """Return the endpoints that accept a connection.
+
+    Nothing is sent over these connections, because the endpoints come from the nodes' replies.
+    """
+    gate = asyncio.Semaphore(MAX_PROBES)
+
+    async def is_open(endpoint: Endpoint) -> bool:
+        async with gate:
+            if endpoint.port > MAX_PORT:
+                return False
+            state = await probe_port(endpoint.host, endpoint.port, seconds)
+            return state == "open"
+
+    results = await asyncio.gather(*(is_open(endpoint) for endpoint in endpoints))
+    return {endpoint for endpoint, accepts in zip(endpoints, results, strict=True) if accepts}
+
+
+async def find_misdirected(views: Views, until: float | None) -> Views:
+    """Return the views, corrected for nodes whose listed address works neither for peers nor for clients."""
+    addresses = doubtful_addresses(views)
+    if not addresses:
+        return views
+    # Shorten the probes instead of canceling them. An address that was not reached in time has not passed.
+    seconds_left = inf if until is None else until - now()
+    seconds = min(PROBE_SECONDS, max(_MIN_PROBE_SECONDS, seconds_left))
+    reachable = await reachable_among(list(addresses.values()), seconds)
+    ids = frozenset(node_id for node_id, address in addresses.items() if address not in reachable)
+    return with_misdirected(views, ids)
