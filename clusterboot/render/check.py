@@ -3,24 +3,54 @@
 from __future__ import annotations
 
 from clusterboot.core.diagnosis.health import Health
+from clusterboot.errors import Problem
 from clusterboot.render import words
 from clusterboot.render.json import Document
 
 EXIT_BY_LEVEL = {"ok": 0, "warning": 1, "critical": 2, "unknown": 3}
+# Pagers and dashboards cut long lines, and would lose the code at the end.
+_LINE_LENGTH = 200
+# Long names may make the line longer, because a message needs at least this many characters to say anything.
+_MIN_MESSAGE = 80
 
 
 def line(health: Health) -> str:
     """Return a line such as "CRITICAL: 5,461 slots not served; a cannot be reached. [connection-refused]"."""
-    clauses = [health.summary] if health.summary else []
+    text = f"{health.level.upper()}: {words.sanitize(health.summary, words.MAX_MESSAGE)}"
     if health.problems:
         first, *others = health.problems
-        message, _, _quoted_server_log = first.message.strip("\n").partition("\n")
-        place = f"{first.location}: " if first.location else ""
-        more = f" (and {len(others)} more)" if others else ""
-        clauses.append(f"{place}{message} [{first.code}]{more}")
-    text = words.sanitize("; ".join(clauses), words.MAX_MESSAGE)
-    text = text.replace("|", "/")  # a monitor would read the rest as performance data
-    return f"{health.level.upper()}: {text}"
+        if health.summary:
+            text += "; "
+        if first.location:
+            text += f"{words.sanitize(str(first.location))}: "
+        ending = f" [{first.code}]"
+        if others:
+            ending += f" (and {len(others)} more)"
+        room = max(_MIN_MESSAGE, _LINE_LENGTH - len(text) - len(ending))
+        text += _message_within(room, first) + ending
+    return text.replace("|", "/")  # a monitor would read the rest as performance data
+
+
+def _message_within(room: int, problem: Problem) -> str:
+    """Return the start of a problem's message. If the rest has the node, the node comes first."""
+    message, _, _quoted_server_log = problem.message.strip("\n").partition("\n")
+    message = words.sanitize(message, words.MAX_MESSAGE)
+    node = words.sanitize(problem.node or "")
+    start = _start_of(message, room)
+    if node in message and node not in start:
+        return f"{node}: {_start_of(message, max(_MIN_MESSAGE, room - len(node) - 2))}"
+    return start
+
+
+def _start_of(message: str, room: int) -> str:
+    """Return as many sentences as fit or, if not even one does, as many words."""
+    if len(message) <= room:
+        return message
+    sentences, _, _ = message[: room + 1].rpartition(". ")
+    if sentences:
+        return f"{sentences}."
+    whole_words = message[: room - 3].rsplit(" ", maxsplit=1)[0]
+    return f"{whole_words.rstrip(',:;')}..."
 
 
 def document(status_document: Document) -> Document:

@@ -9,6 +9,7 @@ from clusterboot.base.addresses import is_loopback
 from clusterboot.base.command_lines import REBALANCE
 from clusterboot.base.wording import count_of, inflect, join_few, join_words
 from clusterboot.core.nodes.versions import RdbFormats
+from clusterboot.core.nodes.views import group_pairs
 from clusterboot.core.plan.spread import improved_pairs
 from clusterboot.errors import Lasting, Problem, warning
 from clusterboot.topology import Node, Topology
@@ -29,16 +30,30 @@ def shared_domain_warnings(
             hint = _unpin_hint(domain, topology, primary_of, formats)
             if hint is None:
                 hint = _replace_hint(domain, replicas)
-            lasting = Lasting.BY_DESIGN if _has_only_one(domain, topology) else Lasting.UNTIL_FIXED
+            is_best = _cannot_be_better(domain, topology, primary_of)
+            lasting = Lasting.BY_DESIGN if is_best else Lasting.UNTIL_FIXED
             warnings[domain] = warning(code, f"{message} They can fail together.", hint=hint, lasting=lasting)
     return warnings
 
 
-def _has_only_one(domain: str, topology: Topology) -> bool:
-    """Whether all nodes are in one zone, or on one host, so that no layout can separate them."""
+def _cannot_be_better(domain: str, topology: Topology, primary_of: Mapping[str, str]) -> bool:
+    """Whether the shards are spread over the zones, or the hosts, as well as these nodes allow.
+
+    A shard that is all in one of several zones is always a fault. Otherwise, a zone may have several nodes of
+    one shard if it has a node of every shard, as with two zones and two replicas.
+    """
     if domain == "zone":
-        return len({node.zone for node in topology.nodes}) == 1
-    return len({node.host for node in topology.nodes}) == 1
+        sites = {node.name: node.zone for node in topology.nodes if node.zone is not None}
+    else:
+        sites = host_by_node(topology)
+    if len({sites.get(name, name) for name in topology.names}) == 1:
+        return True
+    members = group_pairs((primary_of.get(name, name), sites.get(name, name)) for name in topology.names)
+    shards = [Counter(shard) for shard in members.values() if len(shard) > 1]
+    if any(len(shard) == 1 for shard in shards):
+        return False
+    repeated = {site for shard in shards for site, count in shard.items() if count > 1}
+    return all(site in shard for site in repeated for shard in shards)
 
 
 def rebalance_hint(

@@ -117,6 +117,45 @@ def test_the_line_names_the_cause_of_the_outage_and_stays_one_line():
     assert check.line(health_of(SERVED, [], [])) == "OK: all slots served"
 
 
+LONG_NAME = "redis-0.redis-headless.a-namespace-with-a-long-name.svc.cluster.local:6379"
+
+
+@pytest.mark.parametrize(
+    ("name", "message", "shown"),
+    [
+        ("a", f"a is down. It is. {'word ' * 50}end.", "a is down. It is."),
+        ("a", f"a is down, {'word, ' * 50}end.", f"a is down, {'word, ' * 21}word..."),
+        ("n1", f"It is down. {'word ' * 50}n1.", "n1: It is down."),
+        ("n1", "It is down.", "It is down."),
+        (LONG_NAME, f"{'word ' * 50}{LONG_NAME}.", f"{LONG_NAME}: {'word ' * 14}word..."),
+        ("a", "a" * 9000, f"{'a' * 145}..."),
+    ],
+    ids=["sentences", "words", "the node comes last", "it is about no one node", "a long name", "no words"],
+)
+def test_a_long_line_is_cut_but_keeps_the_node_and_the_code(name, message, shown):
+    problems = [node_problem("some-code", message, name)] * 3
+    line = check.line(health_of(SERVED, problems, []))
+    assert line == f"WARNING: all slots served; {shown} [some-code] (and 2 more)"
+    assert len(line) <= (210 if name == LONG_NAME else 200)
+
+
+@pytest.mark.parametrize(
+    ("codes", "ending"),
+    [
+        ("connection-refused " * 6, ": all 6 refuse connections"),
+        ("connect-timeout not-answering", ": all 2 do not answer"),
+        ("loading wrong-password wrong-password", ": 2 reject the login and 1 is loading data"),
+        ("not-redis busy", ": all 2 give an error"),
+        ("connection-refused", ""),
+    ],
+)
+def test_in_a_total_outage_the_line_says_what_the_nodes_did(codes, ending):
+    away = {f"n{number}": node_problem(code, "", f"n{number}") for number, code in enumerate(codes.split())}
+    assert service_of(Views(), away, {}, mesh_only=False) == Service(
+        "unknown", f"no node can be queried{ending}"
+    )
+
+
 def test_the_line_says_that_a_run_is_active_whatever_else_it_reports():
     running = "a 'roll' or 'up --rebalance' is running"
     down = [node_problem("x", "b is down.", "b")]
@@ -150,4 +189,28 @@ def test_a_shape_that_the_user_chose_is_no_fault_for_the_check_but_is_for_strict
         nodes.append(node(f"n{number}", host=host, zone=zone or None))
     warnings = place_nodes(topology(*nodes, replicas=1)).warnings
     assert codes_of(faults_among(warnings)) == [code]
+    assert health_of(SERVED, [], warnings).level == level
+
+
+@pytest.mark.parametrize("domain", ["zone", "host"])
+@pytest.mark.parametrize(
+    ("shards", "level"),
+    [
+        pytest.param("xxy yxy xyx", "ok", id="two sites"),
+        pytest.param("xyzx yzxy zxyz", "ok", id="three sites and three replicas"),
+        pytest.param("xxy yzx zxy", "ok", id="one site has more nodes than there are shards"),
+        pytest.param("xxy yzz zxy", "warning", id="swapping two replicas helps"),
+        pytest.param("xxx yxy yxy", "warning", id="a shard is in one site"),
+    ],
+)
+def test_replicas_beside_their_primary_are_no_fault_if_these_nodes_allow_nothing_better(
+    domain, shards, level
+):
+    nodes = []
+    for shard, sites in enumerate(shards.split()):
+        for index, site in enumerate(sites):
+            keys = {"host": f"h{shard}{index}", domain: site, "replica_of": f"n{shard}0" if index else None}
+            nodes.append(node(f"n{shard}{index}", **keys))
+    warnings = place_nodes(topology(*nodes)).warnings
+    assert codes_of(warnings) == [f"replica-same-{domain}"]
     assert health_of(SERVED, [], warnings).level == level
