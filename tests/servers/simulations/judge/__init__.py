@@ -6,6 +6,6 @@
     client    writes to every shard, and knows what was acknowledged
     story     one seed: runs the check between two findings of the client
     events    what happens to the cluster
-    table     what the check must say, and the exceptions that docs/monitor.md lists
+    table     what the check must say, and the exceptions, which docs/monitor.md describes
     play      draws and plays a seed
 """

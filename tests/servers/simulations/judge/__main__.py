@@ -55,6 +55,8 @@ def main() -> None:
         results = list(pool.map(report, seeds))
     for label in (*other_builds, NOW):
         print_counts(results, label)
+    unjudged_count = sum(result.unjudged_count for result in results)
+    print(f"\n{unjudged_count} checks were not judged, because the client's finding changed or was unclear")
     failed = [result.seed for result in results if not result.is_good]
     sys.exit(f"\nfailed seeds: {failed}" if failed else 0)
 

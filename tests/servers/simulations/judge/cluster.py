@@ -7,7 +7,6 @@ import shutil
 import time
 from contextlib import suppress
 from dataclasses import dataclass
-from math import inf
 from random import Random
 
 from tests.harness import resp
@@ -56,7 +55,7 @@ class Cluster(Hosts):
         self.ips = self.ips[: shape.hosts]
         self.started_from: dict[int, str] = {}
         self.crashed: set[int] = set()
-        self.moved_at = -inf  # when a host got a new address
+        self.moved_at: dict[int, float] = {}  # when a host got a new address
         for index, persistence in enumerate(shape.persistence):
             options = [*_PERSISTENCE[persistence], "--slowlog-log-slower-than", "-1"]
             options += ["--repl-diskless-sync", "yes", "--repl-diskless-sync-delay", str(shape.sync_delay)]
@@ -123,7 +122,7 @@ class Cluster(Hosts):
         old = self.ips[host]
         self.ips[host] = f"10.213.0.{100 + host}"
         self.move(host, self.ips[host])
-        self.moved_at = time.monotonic()
+        self.moved_at[host] = time.monotonic()
         if old_one_refuses:
             self.ip("console", f"addr add {old}/24 dev eth0")
             self.forget_neighbours()

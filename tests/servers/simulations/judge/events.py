@@ -24,6 +24,7 @@ def begin(story: Story) -> None:
     """Give the cluster a past: perhaps a failover or a restart, a save, and writes since that save."""
     story.wait_for(lambda finding: finding.is_settled)
     story.check()
+    assert story.judged_count, "the cluster is unstable from the start"
     past = story.random.choice([None, None, None, _fail_over, _restart_a_replica])
     if past and story.cluster.shape.replicas:
         past(story)
@@ -32,7 +33,7 @@ def begin(story: Story) -> None:
     if story.random.random() < 0.8:
         story.note("the client finishes some jobs, and adds as many")
         story.client.turn_over(20)
-    story.wait_for(lambda finding: finding.is_settled)
+    story.first_primaries = story.wait_for(lambda finding: finding.is_settled).primaries
 
 
 def crash(story: Story) -> None:

@@ -20,13 +20,14 @@ class Result(NamedTuple):
 
     seed: int
     verdicts: list[tuple[str, Verdict]]
+    unjudged_count: int
     has_finished: bool
     journal: str
 
     @property
     def is_good(self) -> bool:
         outcomes = {verdict.outcome for label, verdict in self.verdicts if label == NOW}
-        return self.has_finished and bool(outcomes) and WRONG not in outcomes
+        return self.has_finished and WRONG not in outcomes
 
 
 def kind_of(seed: int) -> str:
@@ -40,6 +41,7 @@ def play(seed: int, other_builds: Builds | None = None) -> Result:
     settings = {"node_timeout": random.choice(event.node_timeouts), "announces_ip": random.random() < 0.6}
     journal = [f"python -m {__package__} {seed}", f"{kind_of(seed)} {event.play.__name__} {shape} {settings}"]
     verdicts = []
+    unjudged_count = 0
     has_finished = False
     try:
         with Cluster(kind_of(seed), shape, **settings) as cluster, cluster.inside():
@@ -47,7 +49,9 @@ def play(seed: int, other_builds: Builds | None = None) -> Result:
             verdicts = story.verdicts
             begin(story)
             event.play(story)
+        assert story.judged_count > 1, "no check was judged after the first one"
+        unjudged_count = story.unjudged_count
         has_finished = True
     except Exception:
         journal.append(traceback.format_exc())
-    return Result(seed, verdicts, has_finished, "\n".join(journal))
+    return Result(seed, verdicts, unjudged_count, has_finished, "\n".join(journal))

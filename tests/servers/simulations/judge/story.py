@@ -13,7 +13,7 @@ from tests.harness.cli import HANG_SECONDS
 from tests.harness.marked import wait_until
 from tests.servers.simulations.judge.client import Client, Finding
 from tests.servers.simulations.judge.cluster import Cluster
-from tests.servers.simulations.judge.table import Answer, Moment, Verdict, verdicts_on
+from tests.servers.simulations.judge.table import SHAPE_CODES, Answer, Moment, Verdict, verdicts_on
 
 # The commands whose check is judged, by a label for the counts.
 Builds = Mapping[str, Sequence[str]]
@@ -33,11 +33,14 @@ class Story:
         self.random = random
         self.is_routine = True
         self.cut_off: set[int] = set()  # the replicas that were kept from following their primary
+        self.first_primaries: frozenset[int] = frozenset()  # the primaries when the event begins
+        self.judged_count = 0
+        self.unjudged_count = 0
         self.verdicts: list[tuple[str, Verdict]] = []
         self._builds = builds
         self._journal = journal
         self._began = time.monotonic()
-        self._first_codes: dict[str, set[str]] = {}
+        self._shape_codes: dict[str, set[str]] = {}
         self.file = cluster.folder / "topology.yaml"
         self.write_topology()
         self.clusterboot("up", self.file)
@@ -57,7 +60,7 @@ class Story:
     def clusterboot(self, *arguments: object) -> None:
         self.cluster.clusterboot(*map(str, arguments))
 
-    def go_on(self) -> None:
+    def let_time_pass(self) -> None:
         """Let a moment pass, in which a busy client works."""
         if self.cluster.shape.is_busy:
             self.client.turn_over(1)
@@ -69,7 +72,7 @@ class Story:
         changed_at = time.monotonic()
         while not is_reached(finding) and time.monotonic() < changed_at + _QUIET_SECONDS:
             for _ in range(5):
-                self.go_on()
+                self.let_time_pass()
             previous, finding = finding, self.client.find()
             if finding != previous:
                 changed_at = time.monotonic()
@@ -85,6 +88,7 @@ class Story:
             if before == after and "unclear" not in after.states:
                 self._judge(after, answers, began)
                 return
+            self.unjudged_count += 1
             self.note(f"not judged: from {before} to {after}")
 
     def _run_checks(self) -> dict[str, Answer]:
@@ -98,7 +102,7 @@ class Story:
         deadline = time.monotonic() + HANG_SECONDS
         while any(process.poll() is None for process in processes.values()):
             assert time.monotonic() < deadline, "the check hangs"
-            self.go_on()
+            self.let_time_pass()
         answers = {}
         for label, process in processes.items():
             document = json.loads((self.cluster.folder / f"{label}.json").read_text())
@@ -106,15 +110,17 @@ class Story:
         return answers
 
     def _judge(self, finding: Finding, answers: Mapping[str, Answer], began: float) -> None:
+        self.judged_count += 1
         self.note(f"the client finds: {finding}")
         for label, answer in answers.items():
-            first_codes = self._first_codes.setdefault(label, answer.codes)
+            shape_codes = self._shape_codes.setdefault(label, answer.codes & SHAPE_CODES)
             moment = Moment(
                 cluster=self.cluster,
                 queues=self.client.queues,
                 finding=finding,
                 answer=answer,
-                first_codes=first_codes,
+                shape_codes=shape_codes,
+                first_primaries=self.first_primaries,
                 is_routine=self.is_routine,
                 cut_off=self.cut_off,
                 began=began,

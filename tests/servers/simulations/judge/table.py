@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass
+from math import inf
 from typing import Any, NamedTuple
 
 from tests.servers.simulations.judge.client import Finding, Queue
@@ -12,6 +13,10 @@ from tests.servers.simulations.judge.cluster import Cluster
 # A waiting replica has keys that its primary lacks.
 _LAST_COPY_CODES = {"primary-emptied", "replica-newer", "keys-given-away"}
 _LOSS_CODES = {"shard-emptied", "shard-rolled-back", "rdb-ignored", *_LAST_COPY_CODES}
+# The check reports only these while they apply, because keys can still be saved.
+_URGENT_CODES = {"rdb-ignored", *_LAST_COPY_CODES}
+# What a new cluster of some shapes is rightly warned about.
+SHAPE_CODES = {"few-primaries", "replica-same-host", "settings-differ"}
 # The check does not count the first two. On a busy machine, a node may really be slow.
 _HARMLESS_CODES = {"failed-over", "replica-moved", "node-slow"}
 # The client writes 40 keys a second to a shard, so a failover that loses more has another cause.
@@ -45,7 +50,10 @@ class Shard:
         self.primary = min(members & finding.primaries, default=None)
         self.started_from = cluster.started_from.get(self.primary)
         self.has_crashed = self.primary in cluster.crashed
-        self.has_waiting_replica = bool(members & finding.out_of_sync)
+        self.has_failed_over = self.primary is not None and self.primary not in moment.first_primaries
+        waiting = members & finding.out_of_sync
+        self.has_waiting_replica = bool(waiting)
+        self.has_intact_replica = bool(waiting - cluster.started_from.keys())
         self.had_replica_behind = bool(members & set(moment.cut_off))
         in_sync = members - finding.primaries - finding.down - finding.out_of_sync
         self.has_witness = bool(in_sync - cluster.started_from.keys())
@@ -58,16 +66,22 @@ class Shard:
 
 @dataclass(frozen=True)
 class Moment:
-    """A finding, and the check's answer. `first_codes` are those of the cluster's first check."""
+    """A finding, and the check's answer. `shape_codes` are those that the cluster had from the start."""
 
     cluster: Cluster
     queues: Sequence[Queue]
     finding: Finding
     answer: Answer
-    first_codes: set[str]
+    shape_codes: set[str]
+    first_primaries: Collection[int]
     is_routine: bool
     cut_off: Collection[int]
     began: float
+
+    @property
+    def new_codes(self) -> set[str]:
+        """A past failover may leave too many primaries on one host."""
+        return self.answer.codes - self.shape_codes - {"majority-at-risk"}
 
     @property
     def shards(self) -> list[Shard]:
@@ -95,22 +109,36 @@ def _outage(moment: Moment) -> str | None:
     is_nearly_full = set(finding.states) <= {"works", "refuses big values"}
     if is_nearly_full and moment.answer.codes & {"memory-low", "memory-uneven"}:
         return "missed: only big values are refused, and the check warns about memory"
-    # A peer sends its next ping within half a node timeout, and then has to wait for a whole one.
-    if moment.began - moment.cluster.moved_at < 1.5 * moment.cluster.node_timeout:
+    if all(_has_just_moved(shard, moment) for shard in failing):
         return "missed: an old address, until the pongs are overdue"
     return WRONG
+
+
+def _has_just_moved(shard: Shard, moment: Moment) -> bool:
+    cluster = moment.cluster
+    if shard.primary is None:
+        return False
+    moved_at = cluster.moved_at.get(cluster.host_of(shard.primary), -inf)
+    # A peer sends its next ping within half a node timeout, and then has to wait for a whole one.
+    return moment.began - moved_at < 1.5 * cluster.node_timeout
 
 
 def _loss(moment: Moment) -> str | None:
     shards = [shard for shard in moment.shards if shard.has_lost_writes]
     if not shards:
         return None
-    if moment.answer.level != "OK" and any(shard.loss_codes for shard in shards):
+    unreported = [shard for shard in shards if not shard.loss_codes or moment.answer.level == "OK"]
+    is_urgent = moment.answer.level == "CRITICAL" and any(
+        shard.loss_codes & _URGENT_CODES for shard in shards
+    )
+    if not unreported or is_urgent:
         return "right"
-    return _worst([_why_missed(shard, moment) for shard in shards])
+    return _worst([_why_missed(shard, moment) for shard in unreported])
 
 
 def _why_missed(shard: Shard, moment: Moment) -> str:
+    if shard.started_from and shard.has_intact_replica:
+        return WRONG  # that replica still has the keys
     is_old_version = moment.cluster.kind == "redis62"
     if shard.started_from == "rdb" and is_old_version:
         return "missed: an old RDB file on Redis 6.2"
@@ -122,8 +150,7 @@ def _why_missed(shard: Shard, moment: Moment) -> str:
         others = [other for other in moment.shards if other.started_from != "nothing"]
         if not shard.has_witness and all(other.is_empty for other in others):
             return "missed: an emptied shard without a witness, and no other has keys"
-    has_failed_over = shard.primary is not None and shard.primary != shard.queue.members[0]
-    if has_failed_over and shard.queue.wrong + shard.queue.vanished <= _MAX_WRITES_IN_FLIGHT:
+    if shard.has_failed_over and shard.queue.wrong + shard.queue.vanished <= _MAX_WRITES_IN_FLIGHT:
         return "missed: asynchronous loss in a failover"
     return WRONG
 
@@ -131,7 +158,7 @@ def _why_missed(shard: Shard, moment: Moment) -> str:
 def _lost_redundancy(moment: Moment) -> str | None:
     if not moment.finding.down and not moment.finding.out_of_sync:
         return None
-    return "right" if moment.answer.level != "OK" else WRONG
+    return "right" if moment.answer.level != "OK" and moment.new_codes else WRONG
 
 
 def _all_well(moment: Moment) -> str | None:
@@ -147,7 +174,16 @@ def _all_well(moment: Moment) -> str | None:
 
 
 def _why_critical(shard: Shard, moment: Moment) -> str:
-    if shard.loss_codes <= _LAST_COPY_CODES and shard.has_waiting_replica and shard.started_from:
+    file_may_be_older = shard.started_from == "rdb" and (
+        shard.has_crashed or moment.cluster.kind == "redis62"
+    )
+    is_in_doubt = shard.started_from == "nothing" or file_may_be_older or shard.had_replica_behind
+    if (
+        shard.loss_codes <= _LAST_COPY_CODES
+        and shard.has_waiting_replica
+        and shard.started_from
+        and is_in_doubt
+    ):
         return "needless CRITICAL: a replica waits for a full sync from a restarted primary"
     empty_count = sum(other.is_empty for other in moment.shards)
     if shard.started_from and shard.is_empty and empty_count == 1:
@@ -158,7 +194,7 @@ def _why_critical(shard: Shard, moment: Moment) -> str:
 def _why_warned(shard: Shard) -> str:
     if shard.started_from and shard.is_empty:
         return "needless WARNING: an empty shard restarts"
-    if shard.has_crashed:
+    if shard.has_crashed and shard.started_from == "rdb":
         return "needless WARNING: a crash loses nothing"
     if shard.started_from and shard.had_replica_behind:
         return "needless WARNING: a replica was behind at a clean restart"
@@ -169,10 +205,10 @@ def _routine(moment: Moment) -> str | None:
     finding = moment.finding
     if not (moment.is_routine and finding.is_settled and finding.all_work and not finding.lost):
         return None
-    new_codes = moment.answer.codes - moment.first_codes - {"majority-at-risk"}
-    if not new_codes:
+    if not moment.new_codes:
         return "right"
-    return _all_well(moment) if new_codes <= _LOSS_CODES else WRONG
+    exception = _all_well(moment)
+    return exception if moment.new_codes <= _LOSS_CODES and exception != "right" else WRONG
 
 
 def _worst(outcomes: Sequence[str]) -> str:
