@@ -356,7 +356,8 @@ async def _overdue_pong_warnings(fleet: Asker, views: Views, until: float) -> It
         return ()
     await asyncio.sleep(RECHECK_SECONDS)
     second_look = await look_at(fleet, views, until=until)
-    return warnings if second_look.away else overdue_pong_warnings(second_look.views)
+    has_got_worse = second_look.away or any(view.misdirected for view in second_look.views.values())
+    return warnings if has_got_worse else overdue_pong_warnings(second_look.views)
 
 
 async def _running_move_warnings(fleet: Asker, views: Views) -> Iterable[Problem]:

@@ -79,6 +79,9 @@ class Asker(Protocol):
     def descriptors(self) -> list[int]:
         """Return the file descriptors of the open connections."""
 
+    def node(self, name: str) -> Node:
+        """Return the node that has this name."""
+
     def ip(self, name: str) -> str:
         """Return the numeric address at which the node answered."""
 

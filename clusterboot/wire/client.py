@@ -181,6 +181,10 @@ class Fleet:
         connections = [link.connection for link in self._links.values() if link.connection]
         return [connection.descriptor for connection in connections if not connection.closed]
 
+    def node(self, name: str) -> Node:
+        """Return the node that has this name."""
+        return self._links[name].node
+
     def ip(self, name: str) -> str:
         """Return the numeric address at which the node answered.
 

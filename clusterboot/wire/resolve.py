@@ -117,11 +117,12 @@ def _ip_for_other_nodes(addresses: tuple[str, ...], reached_ip: str) -> str:
 
 
 async def probe_port(
-    ip: str, port: int, seconds: float
+    host: str, port: int, seconds: float
 ) -> Literal["open", "refused", "silent", "unreachable"]:
-    """Try a TCP connection to `ip` for up to `seconds`, close it immediately, and return the outcome."""
+    """Try a TCP connection to `host` for up to `seconds`, close it immediately, and return the outcome."""
     try:
         async with asyncio.timeout(seconds):
+            ip = host if is_ip_address(host) else (await resolve(host, port))[0]
             _, writer = await asyncio.open_connection(ip, port)
         writer.transport.abort()
     except ConnectionRefusedError:

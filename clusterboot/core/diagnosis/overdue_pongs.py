@@ -19,7 +19,7 @@ from clusterboot.errors import Problem, warning
 
 
 def doubtful_addresses(views: Views) -> dict[str, Endpoint]:
-    """Return where clients are sent for each node, by ID, to which most of its peers get no connection."""
+    """Return the address for clients of each node that most of its peers cannot reach, by ID."""
     addresses = {}
     for node_id, waiting in _waiting_peers(views).items():
         peer_count = len(views) - 1

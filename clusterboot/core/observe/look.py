@@ -219,7 +219,7 @@ async def _look_once(fleet: Asker, names: Iterable[str], until: float | None) ->
     if silent and len(views) <= SMALL_CLUSTER:
         end = inf if until is None else until
         views = await disconnect_silent_peers(fleet, views, len(silent), until=end)
-    views = await find_misdirected(views, until)
+    views = await find_misdirected(fleet, views, until)
     if any(view.key_count for view in views.values()):
         views = await with_shard_keys(fleet, views)
         views = await with_copy_of(fleet, views)

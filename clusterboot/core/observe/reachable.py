@@ -10,7 +10,7 @@ from clusterboot.base.addresses import Endpoint
 from clusterboot.core.diagnosis.overdue_pongs import doubtful_addresses, with_misdirected
 from clusterboot.core.nodes.views import Views
 from clusterboot.topology.address import MAX_PORT
-from clusterboot.wire.ask import now
+from clusterboot.wire.ask import Asker, now, with_distance
 from clusterboot.wire.resolve import probe_port
 
 # Long enough for TCP to resend a lost SYN once.
@@ -38,14 +38,20 @@ async def reachable_among(endpoints: Sequence[Endpoint], seconds: float = PROBE_
     return {endpoint for endpoint, accepts in zip(endpoints, results, strict=True) if accepts}
 
 
-async def find_misdirected(views: Views, until: float | None) -> Views:
+async def find_misdirected(fleet: Asker, views: Views, until: float | None) -> Views:
     """Return the views, corrected for nodes whose listed address works neither for peers nor for clients."""
-    addresses = doubtful_addresses(views)
+    addresses = {}
+    for node_id, address in doubtful_addresses(views).items():
+        view = views[views.name_by_id[node_id]]
+        node = fleet.node(view.name)
+        has_just_worked = address.host in (node.host, view.ip) and address.port == node.port
+        if not has_just_worked:
+            addresses[node_id] = address
     if not addresses:
         return views
-    # Shorten the probes instead of canceling them. An address that was not reached in time has not passed.
+    # Short of time, shorten the probes. Canceling them would let an outage pass for Ready.
     seconds_left = inf if until is None else until - now()
-    seconds = min(PROBE_SECONDS, max(_MIN_PROBE_SECONDS, seconds_left))
+    seconds = with_distance(fleet, min(PROBE_SECONDS, max(_MIN_PROBE_SECONDS, seconds_left)))
     reachable = await reachable_among(list(addresses.values()), seconds)
     ids = frozenset(node_id for node_id, address in addresses.items() if address not in reachable)
     return with_misdirected(views, ids)
