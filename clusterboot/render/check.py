@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 from clusterboot.core.diagnosis.health import Health
 from clusterboot.errors import Problem
 from clusterboot.render import words
@@ -37,9 +39,14 @@ def _message_within(room: int, problem: Problem) -> str:
     message = words.sanitize(message, words.MAX_MESSAGE)
     node = words.sanitize(problem.node or "")
     start = _start_of(message, room)
-    if node in message and node not in start:
+    if node and _mentions(message, node) and not _mentions(start, node):
         return f"{node}: {_start_of(message, max(_MIN_MESSAGE, room - len(node) - 2))}"
     return start
+
+
+def _mentions(text: str, node: str) -> bool:
+    """Whether `text` has the whole name, and not only a longer one that contains it."""
+    return re.search(rf"(?<![\w-]){re.escape(node)}(?![\w-])", text) is not None
 
 
 def _start_of(message: str, room: int) -> str:

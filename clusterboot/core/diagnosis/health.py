@@ -100,7 +100,8 @@ def _what_all_did(away: Mapping[str, Problem]) -> str:
         return ""  # its own problem says it
     counts = Counter(_SYMPTOMS.get(problem.cause, _OTHER_SYMPTOM) for problem in away.values())
     phrases = [count_of(count, *symptom) for symptom, count in counts.most_common()]
-    return f": all {phrases[0]}" if len(phrases) == 1 else f": {join_words(phrases)}"
+    all_did_the_same = len(phrases) == 1 and len(away) > 2
+    return f": all {phrases[0]}" if all_did_the_same else f": {join_words(phrases)}"
 
 
 def refuses_writes(primary: View) -> bool:

@@ -19,9 +19,9 @@ NEARLY_FULL_PERCENT = 90
 # Balancing is suggested only if it would leave every primary at or below this percentage of maxmemory, with
 # room to grow. If a primary would stay above it, only more memory helps.
 SAFE_PERCENT = 80
-# With a volatile- policy, a node runs out of keys to evict gradually. Once less than this fraction of its
-# keys have a TTL, the other keys fill about as much of maxmemory as `NEARLY_FULL_PERCENT` says.
-_FEW_EVICTABLE = 0.1
+# With a volatile- policy, a node runs out of keys to evict gradually. Once fewer of its keys than this
+# have a TTL, the other keys alone make it nearly full.
+_MIN_EVICTABLE_PERCENT = 100 - NEARLY_FULL_PERCENT
 # A client's buffers and one write may use this many bytes.
 _WRITE_BYTES = 1_000_000
 # On a small node, the buffers and the write are assumed to use at most this fraction of maxmemory.
@@ -104,7 +104,7 @@ def _can_make_room(view: View) -> bool:
     evictable = _evictable_keys(view)
     if not evictable:
         return False
-    return evictable / view.key_count >= _FEW_EVICTABLE
+    return 100 * evictable >= _MIN_EVICTABLE_PERCENT * view.key_count
 
 
 def data_size(info: Mapping[str, str]) -> int:

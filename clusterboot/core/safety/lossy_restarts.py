@@ -25,6 +25,12 @@ from clusterboot.errors import Kind, Problem, warning
 _MIN_EXPECTED_KEYS = 5
 # A replica that restarted less than this long before its primary may have been part of the same reboot.
 _SAME_REBOOT_SECONDS = 600
+# Restoring the whole backup would bring back deleted keys in healthy shards too.
+_RESTORE_SHARD = (
+    "run 'clusterboot restore DIR/N.rdb TOPOLOGY --existing keep' for each N with this shard's slots in "
+    "manifest.json. That also brings back deleted keys, and repairs no changed values. This warning lasts an "
+    "hour"
+)
 
 
 def lossy_restart_warnings(views: Views) -> Iterator[Problem]:
@@ -96,7 +102,7 @@ def _emptied_warning(primary: View, kind: Kind) -> Problem:
         f"{primary.name} restarted without its data {duration(primary.uptime)} ago, and may have lost all "
         "its keys."
     )
-    hint = _restore_hint(primary, condition="if they matter")
+    hint = f"if they matter, copy any dump.rdb in the shard now, and {_RESTORE_SHARD}"
     return warning("shard-emptied", message, primary.name, hint=hint, kind=kind)
 
 
@@ -105,14 +111,5 @@ def _rolled_back_warning(primary: View) -> Problem:
         f"{primary.name} restarted from an RDB file {duration(primary.uptime)} ago, and may have lost newer "
         "writes."
     )
-    hint = _restore_hint(primary, condition="only if your backup is newer than that file")
+    hint = f"only if your backup is newer than that file, {_RESTORE_SHARD}"
     return warning("shard-rolled-back", message, primary.name, hint=hint)
-
-
-def _restore_hint(primary: View, condition: str) -> str:
-    """Advise restoring one shard's file. The whole backup would bring back deleted keys in all shards."""
-    return (
-        f"{condition}, run 'clusterboot restore DIR/N.rdb TOPOLOGY --existing keep' with the N that "
-        f"manifest.json lists for {primary.me.slots.phrase}. That also brings back deleted keys, and does "
-        "not repair changed values. This warning lasts an hour"
-    )

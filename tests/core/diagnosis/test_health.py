@@ -125,7 +125,7 @@ LONG_NAME = "redis-0.redis-headless.a-namespace-with-a-long-name.svc.cluster.loc
     [
         ("a", f"a is down. It is. {'word ' * 50}end.", "a is down. It is."),
         ("a", f"a is down, {'word, ' * 50}end.", f"a is down, {'word, ' * 21}word..."),
-        ("n1", f"It is down. {'word ' * 50}n1.", "n1: It is down."),
+        ("n1", f"n10 is down. {'word ' * 50}n1.", "n1: n10 is down."),
         ("n1", "It is down.", "It is down."),
         (LONG_NAME, f"{'word ' * 50}{LONG_NAME}.", f"{LONG_NAME}: {'word ' * 14}word..."),
         ("a", "a" * 9000, f"{'a' * 145}..."),
@@ -143,9 +143,9 @@ def test_a_long_line_is_cut_but_keeps_the_node_and_the_code(name, message, shown
     ("codes", "ending"),
     [
         ("connection-refused " * 6, ": all 6 refuse connections"),
-        ("connect-timeout not-answering", ": all 2 do not answer"),
+        ("connect-timeout not-answering", ": 2 do not answer"),
         ("loading wrong-password wrong-password", ": 2 reject the login and 1 is loading data"),
-        ("not-redis busy", ": all 2 give an error"),
+        ("not-redis busy busy", ": all 3 give an error"),
         ("connection-refused", ""),
     ],
 )

@@ -156,11 +156,15 @@ def test_a_new_replica_is_no_witness_against_a_restart_that_the_old_one_has_foll
 @pytest.mark.parametrize(
     ("primary", "message", "condition"),
     [
-        (EMPTY_START, "without its data 90 s ago, and may have lost all its keys", "if they matter"),
+        (
+            EMPTY_START,
+            "without its data 90 s ago, and may have lost all its keys",
+            "if they matter, copy any dump.rdb in the shard now, and",
+        ),
         (
             OLD_FILE,
             "from an RDB file 90 s ago, and may have lost newer writes",
-            "only if your backup is newer than that file",
+            "only if your backup is newer than that file,",
         ),
     ],
 )
@@ -168,8 +172,8 @@ def test_the_hint_restores_only_that_shard(primary, message, condition):
     [problem] = lossy_restart_warnings(views_after(primary))
     assert problem.message == f"p1 restarted {message}."
     assert problem.hint == (
-        f"{condition}, run 'clusterboot restore DIR/N.rdb TOPOLOGY --existing keep' with the N that "
-        "manifest.json lists for slots 0-5460. That also brings back deleted keys, and does not repair "
-        "changed values. This warning lasts an hour"
+        f"{condition} run 'clusterboot restore DIR/N.rdb TOPOLOGY --existing keep' for each N with this "
+        "shard's slots in manifest.json. That also brings back deleted keys, and repairs no changed values. "
+        "This warning lasts an hour"
     )
     assert len(f"{problem.message} {problem.hint}".split()) <= 60

@@ -138,9 +138,9 @@ def test_a_crash_with_rdb_files_is_a_warning_whose_hint_restores_only_that_shard
     assert check_when_ready(file) == ("warning", ["shard-rolled-back"])
 
     [problem] = problems(run("status", file, "-o", "json"), "warnings", "shard-rolled-back")
-    command, slots = re.search(r"'clusterboot (.*)' with .* for slots ([\d-]+)\.", problem["hint"]).groups()
+    [command] = re.findall(r"'clusterboot (.*?)'", problem["hint"])
     shards = json.loads((backup / "manifest.json").read_text())["shards"]
-    [name] = [shard["file"] for shard in shards if shard["slots"] == slots]
+    [name] = [shard["file"] for shard in shards if shard["slots"] == "5461-10922"]
     run(*shlex.split(command.replace("DIR/N.rdb", str(backup / name))), "--server", nodes.servers.binary)
     assert [nodes.ok(primary, "DBSIZE") for primary in range(3)] == [999, 1010, 1000]
 
