@@ -11,13 +11,13 @@ from tests.core.goal.live_clusters import running
 @pytest.mark.parametrize(
     ("info", "usage"),
     [
-        ({"connected_clients": "899"}, None),
-        ({"connected_clients": "900"}, "p1-1 (90%)"),
-        ({"connected_clients": "889", "connected_slaves": "1", "cluster_connections": "10"}, "p1-1 (90%)"),
-        ({"connected_clients": "900", "maxclients": ""}, None),
+        ({"connected_clients": "904"}, None),
+        ({"connected_clients": "906"}, "p1-1 (91%)"),
+        ({"connected_clients": "895", "connected_slaves": "1", "cluster_connections": "10"}, "p1-1 (91%)"),
+        ({"connected_clients": "990", "maxclients": ""}, None),
     ],
 )
-def test_a_node_is_reported_at_nine_tenths_of_maxclients(info, usage):
+def test_a_node_is_reported_above_nine_tenths_of_maxclients(info, usage):
     world = running(3, 1)
     world["p1-1"].info = {"maxclients": "1000"} | info
     messages = [problem.message for problem in connection_limit_warnings(world.views())]

@@ -220,7 +220,7 @@ def test_the_check_warns_before_a_node_turns_clients_away(start, server_kind):
 
         connect(80)
         run("status", file, "--check")
-        connect(6)  # with the check, the replica and two links of the cluster bus, that makes 90
+        connect(7)  # with the check, the replica and two links of the cluster bus, that makes 91
         assert "[connections-low]" in run("status", file, "--check", exit=1).out
         nodes.ok(0, "CONFIG", "SET", "maxclients", "200")
         run("status", file, "--check")
