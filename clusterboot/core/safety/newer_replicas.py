@@ -39,6 +39,8 @@ urgent_problem = partial(refusal, urgency=Urgency.KEYS_IN_DANGER, hides=frozense
 # With these problems, keys are lost if the operator just waits.
 key_loss_problem = partial(urgent_problem, lasting=Lasting.RISKS_KEYS)
 _MAX_REPLICAS_DESCRIBED = 3
+# A replica keeps its data if its transfer breaks off. Replicas that were in sync reconnect and continue.
+_STOP_TRANSFERS = "CLIENT KILL TYPE replica"
 _NO_SHARED_HISTORY = inf  # what `bytes_ahead` returns for two nodes without a shared history
 
 
@@ -94,26 +96,58 @@ class _Shard(NamedTuple):
         started_empty = is_unchanged_since_load(self.source) and not self.source.key_count
         return not (started_empty or is_newer_than(self.best, self.source))
 
+    @property
+    def has_sync_begun(self) -> bool:
+        """Whether a replica at risk is receiving a full sync, which a hold no longer delays."""
+        return any(_is_receiving(replica) for replica in self.at_risk)
+
+    @property
+    def is_past_saving(self) -> bool:
+        """Whether the source has sent the whole full sync to each replica at risk.
+
+        Only loading it is left. Valkey 9 takes up to a second to begin with that.
+        """
+        is_diskless = self.source.config.get(DISKLESS_SYNC) == "yes"
+        has_sent_all = is_diskless and self.source.info.get("rdb_bgsave_in_progress") == "0"
+        return has_sent_all and all(_is_receiving(replica) for replica in self.at_risk)
+
+
+def _is_receiving(replica: View) -> bool:
+    return replica.info.get("master_sync_in_progress") == "1"
+
 
 def newer_replica_problems(views: Views) -> Iterator[Problem]:
     """Yield the problems of replicas that would lose keys in their next full sync, most urgent first."""
     shards = _shards_at_risk(views)
     if not shards:
         return
+    problem = _most_urgent_problem(shards, views)
+    if all(shard.is_past_saving for shard in shards):
+        # Nobody can act in time, so `status --wait` waits for the outcome, and reports the loss.
+        problem = problem._replace(lasting=Lasting.MAY_CLEAR)
+    yield problem
+
+
+def _most_urgent_problem(shards: Sequence[_Shard], views: Views) -> Problem:
     emptied = [shard for shard in shards if not shard.source.key_count and shard.promotable]
     unheld = [shard for shard in shards if held_syncs.unheld_nodes(shard.members)]
     # An emptied shard needs no separate step, because its remedy includes the hold.
     needs_separate_hold = any(shard not in emptied for shard in unheld)
     if needs_separate_hold:
-        # One command covers all shards, because the syncs start within seconds.
-        hold = held_syncs.hold_remedy(_unheld_members(unheld), "put full syncs on hold immediately")
-        yield _newer_data_problem(unheld, hold)
-    elif emptied:
-        yield _emptied_problem(emptied, views)
-    elif promotable := [shard for shard in shards if shard.promotable]:
-        yield _newer_data_problem(promotable, _promote_best_remedy(promotable))
-    else:
-        yield _unpromotable_problem(shards, views)
+        return _newer_data_problem(unheld, _hold_remedy(unheld))
+    if emptied:
+        return _emptied_problem(emptied, views)
+    if promotable := [shard for shard in shards if shard.promotable]:
+        return _newer_data_problem(promotable, _promote_best_remedy(promotable))
+    return _unpromotable_problem(shards, views)
+
+
+def _hold_remedy(shards: Sequence[_Shard]) -> Remedy:
+    # One command covers all shards, because the syncs start within seconds.
+    remedy = held_syncs.hold_remedy(_unheld_members(shards), "put full syncs on hold immediately")
+    if sending := [shard.source.name for shard in shards if shard.has_sync_begun]:
+        remedy["commands"] += (call_line(sending, _STOP_TRANSFERS),)
+    return remedy
 
 
 def _shards_at_risk(views: Views) -> list[_Shard]:
@@ -232,8 +266,11 @@ def _promote_best_remedy(shards: Sequence[_Shard]) -> Remedy:
     return promote_remedy(names, unheld=[], advice=advice, older=may_undo_deletions)
 
 
-def _sync_time_phrase(source: View) -> str:
-    """Return a phrase for when a server will start a full sync. Only diskless syncs have a delay."""
+def _sync_time_phrase(shard: _Shard) -> str:
+    """Return a phrase for when a shard's full sync will start. Only diskless syncs have a delay."""
+    source = shard.source
+    if shard.has_sync_begun:
+        return "now"
     if has_syncs_on_hold(source):
         return "once the hold is released"
     if source.config.get(DISKLESS_SYNC) == "yes":
@@ -262,7 +299,7 @@ def _emptied_problem(shards: Sequence[_Shard], views: Views) -> Problem:
         event = "has been emptied"
     else:
         event = "has started without its data"
-    when = _sync_time_phrase(shards[0].source)
+    when = _sync_time_phrase(shards[0])
     message = (
         f"{with_verb(emptied, event)}. {join_few(replicas)}, which still "
         f"{inflect('has', replicas)} {keys}, will sync from {it_or_them(emptied)} {when}."
@@ -298,7 +335,7 @@ def _newer_data_problem(shards: Sequence[_Shard], remedy: Remedy) -> Problem:
         more = count_of(len(facts) - _MAX_REPLICAS_DESCRIBED, "more replica")
         message += f"; and {more}"
     whose = "the replica's" if len(replicas) == 1 else "the replicas'"
-    message += f". A full sync will overwrite {whose} data {_sync_time_phrase(source)}."
+    message += f". A full sync will overwrite {whose} data {_sync_time_phrase(shards[0])}."
     first = replicas[0]
     given_away = first.reassigned_keys > 0 and bytes_ahead(first, source) == _NO_SHARED_HISTORY
     if given_away:

@@ -13,7 +13,7 @@ from clusterboot.core.nodes.views import KeyDifference, View
 from clusterboot.core.nodes.waiting_replicas import may_be_newer
 from clusterboot.core.safety.held_syncs import blocking_hold_problems, hold_warnings
 from clusterboot.core.safety.newer_replicas import newer_replica_problems
-from clusterboot.errors import node_problem
+from clusterboot.errors import Lasting, node_problem
 from tests.core.safety.disasters import HOLD, held, living, on, shards
 
 PROMOTE, RELEASE = (on("A", "CLUSTER FAILOVER TAKEOVER"),), "CONFIG SET repl-diskless-sync-delay 5"
@@ -232,3 +232,25 @@ def test_a_replica_that_rejects_reads_is_neither_released_nor_merged_unseen() ->
     mark = encode_mark({"replica-serve-stale-data": "yes", "cluster-migration-barrier": "1"})
     views["A"] = replace(views["A"], config={**views["A"].config, "cluster-migration-barrier": mark})
     assert on("A", "CONFIG SET cluster-migration-barrier 1") in next_step(views)
+
+
+@pytest.mark.parametrize(
+    ("is_receiving", "is_forked", "diskless", "lasting"),
+    [
+        ("0", "0", "yes", Lasting.RISKS_KEYS),
+        ("1", "1", "yes", Lasting.RISKS_KEYS),
+        ("1", "0", "no", Lasting.RISKS_KEYS),
+        ("1", "0", "yes", Lasting.MAY_CLEAR),
+    ],
+    ids=["it waits", "it receives", "it receives a file", "it has received everything"],
+)
+def test_waiting_goes_on_only_if_the_replica_is_past_saving(is_receiving, is_forked, diskless, lasting):
+    views = waiting(
+        KeyDifference(9, missing=3, complete=True),
+        primary={"rdb_bgsave_in_progress": is_forked},
+        replica={"master_sync_in_progress": is_receiving},
+    )
+    views["a"] = replace(views["a"], config={"repl-diskless-sync": diskless, "repl-diskless-sync-delay": "5"})
+    [problem] = newer_replica_problems(views)
+    assert (problem.code, problem.lasting) == ("replica-newer", lasting)
+    assert (on("a", "CLIENT KILL TYPE replica") in problem.commands) == (is_receiving == "1")

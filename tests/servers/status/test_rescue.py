@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Iterable, Mapping
 from pathlib import Path
+from secrets import token_hex
 
 import pytest
 
@@ -126,6 +127,37 @@ def test_a_replica_with_newer_values_than_its_restarted_primary_takes_over(start
     assert len(lost(nodes, newer, [0])) == 50
     nodes.follow(file)
     assert lost(nodes, newer) == []
+
+
+@pytest.mark.about("forming")
+def test_the_first_hint_stops_a_full_sync_that_has_already_begun(start: Start, server_kind: str) -> None:
+    """With gigabytes of data, the transfer takes minutes, so the operator arrives in the middle of it."""
+    slow_transfer = ("--repl-diskless-sync", "yes", f"--{DELAY}", "0", "--rdb-key-save-delay", "1000000")
+    nodes = start(2, kind=server_kind, node_timeout=300_000, extra=("--save", "3600 1", *slow_transfer))
+    file = nodes.file(replicas=1)
+    nodes.ready_up(file)
+    nodes.ok(0, "CONFIG", "SET", "rdb-key-save-delay", 0)
+    # Each value fills the send buffer. Up to Redis 7.0, a transfer notices a closed link only as it sends.
+    older, newer = (dict.fromkeys(keys_in(FIRST, 100), token_hex(20_000)) for _ in range(2))
+    write(nodes, 0, older)
+    nodes.ok(0, "SAVE")
+    write(nodes, 0, newer)
+    nodes.wait_replicated(0)
+    nodes.servers.restart(0)
+
+    def is_receiving() -> bool:
+        return nodes.info(1, "replication")["master_sync_in_progress"] == "1"
+
+    nodes.until(is_receiving, "the transfer has begun")
+    nodes.until(lambda: "cluster_state:ok" in nodes.ok(0, "CLUSTER", "INFO"), "it serves")
+    first, *_ = problems(run("status", file, "--wait", "60", "-o", "json", exit=4), "reasons")
+    assert first["message"].endswith("A full sync will overwrite the replica's data now.")
+    nodes.obey(file, first)
+    nodes.until(lambda: not is_receiving(), "the transfer has ended")
+    assert nodes.info(1, "replication")["master_link_status"] == "down"
+    promotion, *_ = problems(run("status", file, "-o", "json", exit=4), "reasons")
+    nodes.obey(file, promotion)
+    assert lost(nodes, newer, [1]) == []
 
 
 def test_values_of_every_size_and_order_are_compared_before_a_held_copy_begins(start: Start) -> None:
