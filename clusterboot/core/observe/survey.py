@@ -32,13 +32,11 @@ from clusterboot.wire.replies import ENABLE_CLUSTER, Command, Rejected, Reply, e
 # one tick of the servers' 100 ms cron, and the screen can show every link as it is established.
 SMALL_CLUSTER = 64
 # Every look sends each node one CONFIG GET per pattern, because only Redis 7.0 and later accept several
-# patterns in one command. The TLS settings are named, because tls-* would return the passwords of key files.
+# patterns in one command. There is no tls-*, because that would return the passwords of key files.
 _CONFIG_PATTERNS = (
-    "cluster-*",
-    "repl*",
+    "*cluster*",  # cluster-* and tls-cluster
+    "re*",  # repl-*, replica-* and requirepass
     "master*",
-    "requirepass",
-    "tls-cluster",
     "tls-port",
     "tls-replication",
 )
