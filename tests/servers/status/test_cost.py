@@ -43,11 +43,10 @@ def test_a_check_counts_slot_by_slot_only_on_a_node_with_unserved_keys(nodes: Ta
     assert ("keys-unserved" in codes) == (two.kind in DELETES_KEYS)
 
 
-@pytest.mark.about("clusterboot")
 def test_a_node_with_many_clients_lists_them_only_if_something_is_wrong(
-    nodes: Take, monkeypatch: pytest.MonkeyPatch
+    start: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    two = with_keys(nodes(2))
+    two = with_keys(start(2, kind="valkey91"))
     two.ok(1, "CONFIG", "RESETSTAT")
     monkeypatch.setattr("clusterboot.core.control.other_run._MANY_CLIENTS", 10)
 
