@@ -74,9 +74,8 @@ def _trouble(view: View, views: Views) -> str | None:
         return "cannot save"
     if view.in_sync:
         return None
-    is_sync_running = view.info.get("master_sync_in_progress") == "1"
     primary = views.primary_of(view)
-    is_held = primary is not view and has_syncs_on_hold(primary) and not is_sync_running
+    is_held = primary is not view and has_syncs_on_hold(primary) and not view.is_receiving_sync
     return "sync on hold" if is_held else "not in sync"
 
 

@@ -8,7 +8,7 @@ from clusterboot.base.wording import join_few
 from clusterboot.core.nodes.views import Views, to_int
 from clusterboot.errors import Problem, warning
 
-_MAX_QUIET_PERCENT = 90
+_WARN_ABOVE_PERCENT = 90
 # Replicas and the cluster bus count toward maxclients too (networking.c, acceptCommonHandler).
 _CONNECTION_FIELDS = ("connected_clients", "connected_slaves", "cluster_connections")
 
@@ -20,7 +20,7 @@ def connection_limit_warnings(views: Views) -> Iterator[Problem]:
         limit = to_int(view.info.get("maxclients", ""))
         used = sum(to_int(view.info.get(field, "")) for field in _CONNECTION_FIELDS)
         percent = round(100 * used / limit) if limit else 0
-        if percent > _MAX_QUIET_PERCENT:
+        if percent > _WARN_ABOVE_PERCENT:
             percent_by_name[name] = percent
     if not percent_by_name:
         return

@@ -148,7 +148,7 @@ def dials_old_address(replica: View, primary: View) -> bool:
     if replica.kind == "valkey" and replica.version.major >= 8:
         return False
     host, port = replica.sync_source
-    is_connected = replica.in_sync or replica.info.get("master_sync_in_progress") == "1"
+    is_connected = replica.in_sync or replica.is_receiving_sync
     if not host or is_connected:
         return False
     line = replica.line_for(primary.id)

@@ -281,7 +281,7 @@ def version_problem(replica: View, primary: View | None) -> Problem | None:
     """Return the problem of a replica whose version keeps it out of sync, or None."""
     if primary is None or can_replicate(primary, replica):
         return None
-    if can_replicate_for_now(primary, replica) and replica.info.get("master_sync_in_progress") == "1":
+    if can_replicate_for_now(primary, replica) and replica.is_receiving_sync:
         return None  # the running sync may still succeed, in the common format
     name = replica.name
     peer = primary.name

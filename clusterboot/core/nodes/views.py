@@ -249,6 +249,11 @@ class View:
         return self.info.get("role") == "master" or self.info.get("master_link_status") == "up"
 
     @property
+    def is_receiving_sync(self) -> bool:
+        """Whether its primary has begun to send it a full sync, which it has not loaded yet."""
+        return self.info.get("master_sync_in_progress") == "1"
+
+    @property
     def sync_source(self) -> Endpoint:
         """The address at which it looks for its primary."""
         return Endpoint(self.info.get("master_host", ""), to_int(self.info.get("master_port", "")))

@@ -99,21 +99,17 @@ class _Shard(NamedTuple):
     @property
     def has_sync_begun(self) -> bool:
         """Whether a replica at risk is receiving a full sync, which a hold no longer delays."""
-        return any(_is_receiving(replica) for replica in self.at_risk)
+        return any(replica.is_receiving_sync for replica in self.at_risk)
 
     @property
-    def is_past_saving(self) -> bool:
+    def is_sync_fully_sent(self) -> bool:
         """Whether the source has sent the whole full sync to each replica at risk.
 
-        Only loading it is left. Valkey 9 takes up to a second to begin with that.
+        The replicas only have to load it. Valkey 9.1 does that up to a second later.
         """
         is_diskless = self.source.config.get(DISKLESS_SYNC) == "yes"
         has_sent_all = is_diskless and self.source.info.get("rdb_bgsave_in_progress") == "0"
-        return has_sent_all and all(_is_receiving(replica) for replica in self.at_risk)
-
-
-def _is_receiving(replica: View) -> bool:
-    return replica.info.get("master_sync_in_progress") == "1"
+        return has_sent_all and all(replica.is_receiving_sync for replica in self.at_risk)
 
 
 def newer_replica_problems(views: Views) -> Iterator[Problem]:
@@ -122,8 +118,8 @@ def newer_replica_problems(views: Views) -> Iterator[Problem]:
     if not shards:
         return
     problem = _most_urgent_problem(shards, views)
-    if all(shard.is_past_saving for shard in shards):
-        # Nobody can act in time, so `status --wait` waits for the outcome, and reports the loss.
+    if all(shard.is_sync_fully_sent for shard in shards):
+        # It is too late to save these keys, so `status --wait` may as well wait for the sync to end.
         problem = problem._replace(lasting=Lasting.MAY_CLEAR)
     yield problem
 
@@ -144,9 +140,13 @@ def _most_urgent_problem(shards: Sequence[_Shard], views: Views) -> Problem:
 
 def _hold_remedy(shards: Sequence[_Shard]) -> Remedy:
     # One command covers all shards, because the syncs start within seconds.
-    remedy = held_syncs.hold_remedy(_unheld_members(shards), "put full syncs on hold immediately")
-    if sending := [shard.source.name for shard in shards if shard.has_sync_begun]:
-        remedy["commands"] += (call_line(sending, _STOP_TRANSFERS),)
+    unheld = _unheld_members(shards)
+    advice = "put full syncs on hold immediately"
+    sending = [shard.source.name for shard in shards if shard.has_sync_begun]
+    if not sending:
+        return held_syncs.hold_remedy(unheld, advice)
+    remedy = held_syncs.hold_remedy(unheld, f"{advice}, and stop those that have begun")
+    remedy["commands"] += (call_line(sending, _STOP_TRANSFERS),)
     return remedy
 
 

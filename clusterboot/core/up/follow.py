@@ -327,7 +327,7 @@ class SlowSyncs:
         for primary, replicas in waiting_replicas(watch.views).items():
             # A sync may have to wait for another save to finish. When the sync starts, the counters begin at
             # zero again. So `key` includes `sync_started`, which keeps the two sets of counters apart.
-            sync_started = any(replica.info.get("master_sync_in_progress") == "1" for replica in replicas)
+            sync_started = any(replica.is_receiving_sync for replica in replicas)
             for view in (watch.views[primary], *replicas):
                 with suppress(NodeFailed):  # the next look reports the failed node
                     replies = await self._run.fleet.ask(view.name, INFO_PERSISTENCE)

@@ -244,7 +244,7 @@ def test_a_replica_that_rejects_reads_is_neither_released_nor_merged_unseen() ->
     ],
     ids=["it waits", "it receives", "it receives a file", "it has received everything"],
 )
-def test_waiting_goes_on_only_if_the_replica_is_past_saving(is_receiving, is_forked, diskless, lasting):
+def test_status_waits_only_once_the_sync_is_fully_sent(is_receiving, is_forked, diskless, lasting):
     views = waiting(
         KeyDifference(9, missing=3, complete=True),
         primary={"rdb_bgsave_in_progress": is_forked},
