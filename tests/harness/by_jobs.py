@@ -35,7 +35,6 @@ async def move(fleet: Asker, source: View, target: View, slots: Slots, pace: Job
             nullcontext,
             AsyncMock(return_value=False),
             lambda warning: None,
-            (source, target),
         )
     )
     with pytest.MonkeyPatch.context() as patch:

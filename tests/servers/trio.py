@@ -36,14 +36,14 @@ _SETTINGS = {
 
 
 @pytest.fixture(scope="session")
-def trios() -> Iterator[Callable[[str], Servers]]:
+def trios() -> Iterator[Callable[[str, int], Servers]]:
     """Return the servers of a kind."""
     with ExitStack() as stack:
 
         @functools.cache
-        def start(kind: str) -> Servers:
-            databases = ["--cluster-databases", "4"] if kind == "valkey91" else []
-            servers = stack.enter_context(Servers(kind, 3, extra=databases))
+        def start(kind: str, databases: int) -> Servers:
+            options = ["--cluster-databases", str(databases)] if databases > 1 else []
+            servers = stack.enter_context(Servers(kind, 3, extra=options))
             nodes = Nodes(servers, 3, servers.folder)
             nodes.configure(_SETTINGS)
             nodes.join(range(3), HALVES)
@@ -54,11 +54,18 @@ def trios() -> Iterator[Callable[[str], Servers]]:
 
 
 @pytest.fixture
-def trio(server_kind: str, trios: Callable[[str], Servers], tmp_path: Path) -> Nodes:
+def trio(
+    server_kind: str, trios: Callable[[str, int], Servers], tmp_path: Path, request: pytest.FixtureRequest
+) -> Nodes:
     """Three primaries of each kind of server in turn, without keys."""
-    nodes = Nodes(trios(server_kind), 3, tmp_path)
+    databases = getattr(request, "param", 1) if server_kind == "valkey91" else 1
+    nodes = Nodes(trios(server_kind, databases), 3, tmp_path)
     _freshen(nodes)
     return nodes
+
+
+# Gives a `trio` of Valkey 9 four databases. Its slots are then copied (`known_bugs.WRONG_DATABASE`).
+with_databases = pytest.mark.parametrize("trio", [4], indirect=True, ids=["databases"])
 
 
 def on(*kinds: str) -> pytest.MarkDecorator:

@@ -53,7 +53,8 @@ LOSES_NEW_SLOTS = KnownBug("redis/redis#12564", redis=[((7, 0, 13), (7, 0, 15)),
 TOO_MANY_RANGES = KnownBug("valkey-io/valkey#3283", valkey=[((9, 0, 0), (9, 0, 4))])
 
 # Atomic move: the target and its replicas lose track of the selected database, so writes land in another one.
-# Slots are copied if the cluster has keys outside database 0 (`atomic_move_risk`).
+# Slots are copied if the source or the target has several databases (`atomic_move_risk`). An empty database
+# counts too, because it may be in use for short-lived keys, such as locks.
 WRONG_DATABASE = KnownBug(
     "valkey-io/valkey#4952 and #4920", valkey=[((9, 0, 0), (9, 0, 6)), ((9, 1, 0), (9, 1, 2))]
 )
@@ -83,12 +84,12 @@ def store_elements_differently(first: View, second: View) -> bool:
     return SHORTER_ELEMENTS.affects(first) != SHORTER_ELEMENTS.affects(second)
 
 
-def atomic_move_risk(source: View, target: View, databases: Collection[int], used: Collection[str]) -> str:
+def atomic_move_risk(source: View, target: View, used: Collection[str], *, several_databases: bool) -> str:
     """Return the harm that a known bug could do in an atomic move, or "" if there is none.
 
-    `databases` are those in which the cluster has keys, and `used` has the commands that the source has run.
+    `used` has the commands that the source has run. `several_databases` means that either node has them.
     """
-    if WRONG_DATABASE.affects(source, target) and any(database != 0 for database in databases):
+    if WRONG_DATABASE.affects(source, target) and several_databases:
         return f"an atomic move could put writes into the wrong database ({WRONG_DATABASE.source})"
     if EMPTY_STREAM_BLOCK.affects(source, target) and any(command in used for command in _STREAM_DELETIONS):
         return f"an atomic move could lose a stream with deleted entries ({EMPTY_STREAM_BLOCK.source})"

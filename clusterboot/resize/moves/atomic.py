@@ -68,7 +68,6 @@ class JobMover:
     """Moves windows from one source to one target with jobs. `copying.CopyMover` has the same methods.
 
     `reserve_target` returns a context manager that keeps other sources from moving slots to the target.
-    `members` shows the cluster as it was before the move.
     """
 
     fleet: Asker
@@ -78,7 +77,6 @@ class JobMover:
     reserve_target: Callable[[], AbstractAsyncContextManager[None]]
     awaits_former_primary: Callable[[View], Awaitable[bool]]
     warn: Callable[[Problem], None]
-    members: Sequence[View]
     # Jobs leave no slots to reopen. If a job's source or target dies, the other node cleans up.
     opens_slots: ClassVar = False
 
@@ -101,7 +99,7 @@ class JobMover:
             return
         # The plan has looked for risks too, but a move can take hours, and clients keep writing.
         risk, keyspace_before = await asyncio.gather(
-            read_risk(self.fleet, source, target, self.members), read_keyspace(self.fleet, target)
+            read_risk(self.fleet, source, target), read_keyspace(self.fleet, target)
         )
         if risk:
             sizes = await measure_copy(self.fleet, source, target, slots)

@@ -53,7 +53,7 @@ _PROBES = {
     ),
     "copy": (
         acl_probes(_COUNT_KEYS, "CLUSTER SETSLOT", "CLUSTER GETKEYSINSLOT", "MIGRATE"),
-        acl_probes(_COUNT_KEYS, "CLUSTER SETSLOT", "RESTORE-ASKING"),
+        acl_probes(_COUNT_KEYS, "CLUSTER SETSLOT", "SELECT", "RESTORE-ASKING"),  # MIGRATE sends the last two
     ),
 }
 
@@ -159,7 +159,7 @@ async def _avoid_known_bugs(fleet: Asker, move: PlannedMove, views: Views) -> Pl
         return move
     source = views.primary_of(views[move.step.node])
     target = views[move.step.peer]
-    risk = await read_risk(fleet, source, target, views.values())
+    risk = await read_risk(fleet, source, target)
     if not risk:
         return move
     sizes = await measure_copy(fleet, source, target, move.step.slots)

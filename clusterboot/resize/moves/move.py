@@ -200,7 +200,6 @@ class Mover:
             reserve_target=partial(self._schedule.reserve_target, move.step.peer),
             awaits_former_primary=self._members.awaits_former_primary,
             warn=self.warn,
-            members=list(self._members.views.values()),
         )
 
     async def _run_move(self, move: PlannedMove, mover: CopyMover | JobMover) -> bool:

@@ -19,24 +19,24 @@ def running(server):
 @pytest.mark.parametrize(
     ("source", "target", "databases", "used", "harm"),
     [
-        ("valkey 9.1.2", "valkey 9.1.2", [0], "xadd xdel select", ""),
-        ("valkey 9.1.2", "valkey 9.1.2", [0, 3], "", "wrong database"),
-        ("valkey 9.0.0", "valkey 9.1.3", [1], "", "wrong database"),
-        ("valkey 9.0.7", "valkey 9.0.6", [1], "", "wrong database"),
-        ("valkey 9.0.7", "valkey 9.1.3", [1], "", ""),
-        ("valkey 9.0.3", "valkey 9.1.2", [0], "xadd", ""),
-        ("redis 8.10.2", "redis 8.10.2", [0], "xadd xtrim xack del", ""),
-        ("redis 8.10.2", "redis 8.10.2", [0], "xdel", "lose a stream"),
-        ("redis 8.8.0", "redis 8.12.0", [0], "xdelex", "lose a stream"),
-        ("redis 8.6.2", "redis 8.10.11", [0], "xackdel", "lose a stream"),
-        ("redis 8.6.2", "redis 8.6.2", [0], "xadd xdel", ""),
-        ("redis 8.12.0", "redis 8.12.0", [0], "xadd xdel", ""),
-        ("redis 8.8.0", "redis 8.10.2", [0], "xadd", ""),
-        ("redis 8.6.2", "redis 8.12.0", [0], "", "corrupt a stream"),
+        ("valkey 9.1.2", "valkey 9.1.2", 1, "xadd xdel select", ""),
+        ("valkey 9.1.2", "valkey 9.1.2", 4, "", "wrong database"),
+        ("valkey 9.0.0", "valkey 9.1.3", 2, "", "wrong database"),
+        ("valkey 9.0.7", "valkey 9.0.6", 2, "", "wrong database"),
+        ("valkey 9.0.7", "valkey 9.1.3", 2, "", ""),
+        ("valkey 9.0.3", "valkey 9.1.2", 1, "xadd", ""),
+        ("redis 8.10.2", "redis 8.10.2", 1, "xadd xtrim xack del", ""),
+        ("redis 8.10.2", "redis 8.10.2", 1, "xdel", "lose a stream"),
+        ("redis 8.8.0", "redis 8.12.0", 1, "xdelex", "lose a stream"),
+        ("redis 8.6.2", "redis 8.10.11", 1, "xackdel", "lose a stream"),
+        ("redis 8.6.2", "redis 8.6.2", 1, "xadd xdel", ""),
+        ("redis 8.12.0", "redis 8.12.0", 1, "xadd xdel", ""),
+        ("redis 8.8.0", "redis 8.10.2", 1, "xadd", ""),
+        ("redis 8.6.2", "redis 8.12.0", 1, "", "corrupt a stream"),
     ],
 )
 def test_only_affected_versions_with_affected_data_are_at_risk(source, target, databases, used, harm):
-    risk = atomic_move_risk(running(source), running(target), databases, used.split())
+    risk = atomic_move_risk(running(source), running(target), used.split(), several_databases=databases > 1)
     assert (harm in risk, bool(risk)) == (True, bool(harm))
 
 

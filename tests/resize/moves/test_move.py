@@ -519,7 +519,10 @@ def test_a_job_has_no_more_ranges_than_both_ends_survive(
 
     monkeypatch.setattr(valkey_jobs.JobWindow, "run", run_job)
     node = Model([0]).views()["n0"]
-    ends = [replace(node, info={"valkey_version": version}) for version in (source, target)]
+    ends = [
+        replace(node, info={"valkey_version": version}, config={"cluster-databases": "1"})
+        for version in (source, target)
+    ]
     slots = Slots.of((slot, slot + 1) for slot in range(0, 300, 3))
     asyncio.run(by_jobs.move(Model([0]), *ends, slots))
     assert max(len(window_slots.ranges) for window_slots in moved) == most

@@ -21,7 +21,7 @@ from tests.servers.acl_users import OPS, allow, for_rebalance
 from tests.servers.conftest import Take
 from tests.servers.grow_and_shrink import FilledCluster
 from tests.servers.pool import Nodes, problems, up_with_signal
-from tests.servers.trio import fill, on
+from tests.servers.trio import fill, on, with_databases
 
 # Each tenant has its own hash tag, and most of them are on the first of three primaries.
 _TENANTS = (*range(100, 5400, 300), 6000, 9000, 12000, 16000)
@@ -193,6 +193,7 @@ def test_load_is_refused_where_a_server_cannot_count_it(trio: Nodes) -> None:
 
 @on("redis70", "redis810", "valkey91")
 @pytest.mark.every_turn
+@with_databases
 def test_the_documented_rules_are_enough_to_measure(trio: Nodes) -> None:
     """Keys in multiple databases are also counted."""
     allow(trio, for_rebalance(trio.kind))

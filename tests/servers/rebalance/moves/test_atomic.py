@@ -25,7 +25,7 @@ from tests.harness.resp import Connection
 from tests.resize.moves.sources import source_with
 from tests.servers.pool import Nodes, problems
 from tests.servers.rebalance.moves.atomic_cluster import SOURCE, TARGET, THIRD, Cluster, on_both
-from tests.servers.trio import fill, keys_in
+from tests.servers.trio import fill, keys_in, with_databases
 
 on_valkey = pytest.mark.parametrize("server_kind", ["valkey91"], indirect=True)
 
@@ -84,6 +84,7 @@ def refused(run: Callable[[], object]) -> str:
 @on_both
 @pytest.mark.parametrize("by_jobs", [True, False], ids=["jobs", "copy"])
 @pytest.mark.smoke("valkey91")
+@with_databases
 def test_slots_and_keys_of_all_databases_arrive(cluster: Cluster, by_jobs: bool) -> None:
     keys = keys_in(range(12), 20)
     moving = {key for key in keys if not 5 <= slot_of(key) < 8}

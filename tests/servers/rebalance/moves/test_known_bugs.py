@@ -15,7 +15,7 @@ from tests.harness.odd_values import advised_trim, long_list, trimmed_stream
 from tests.harness.resp import Connection, Error
 from tests.servers.acl_users import OPS, allow, for_rebalance
 from tests.servers.pool import problems
-from tests.servers.trio import fill, keys_in, layout
+from tests.servers.trio import fill, keys_in, layout, with_databases
 
 pytestmark = pytest.mark.every_turn
 MOVED = range(100)
@@ -76,27 +76,49 @@ def test_the_replica_of_a_target_gets_later_writes_in_the_right_database(
 
 
 @pytest.mark.parametrize("server_kind", ["valkey91"], indirect=True)
-def test_slots_are_copied_if_a_second_database_comes_into_use_after_the_plan(trio):
+@pytest.mark.parametrize(
+    ("trio", "denied", "method", "is_risky"),
+    [
+        (4, [], "copy", False),
+        (4, ["-config|get"], "copy", False),
+        (1, ["-config|get"], "atomic", False),
+        (1, ["-config|get", "-select"], "atomic", True),  # copying needs SELECT too
+    ],
+    indirect=["trio"],
+)
+def test_slots_are_copied_unless_the_nodes_are_known_to_have_one_database(trio, denied, method, is_risky):
+    """The other databases are empty, as those for locks and queues mostly are."""
+    fill(trio, 0, MOVED, 100)
+    allow(trio, ["~*", "&*", "+@all", *denied])
+    file = moved_layout(trio, auth=OPS)
+    transfer, warnings = preview(trio, file)
+    assert (transfer["method"], "atomic-move-risky" in warnings) == (method, is_risky)
+    trio.up(file, "--rebalance")
+    assert (trio.ok(2, "DBSIZE"), has_imported_atomically(trio, 2)) == (100, method == "atomic")
+
+
+@pytest.mark.parametrize("server_kind", ["redis810"], indirect=True)
+def test_slots_are_copied_if_a_risk_comes_up_after_the_plan(trio):
     fill(trio, 0, MOVED, 100)
     step = MoveSlots(trio.addresses[0], trio.addresses[2], Slots.from_numbers(MOVED))
+    deletion = [("DEL", KEY), ("XADD", KEY, "1-1", "a", "b"), ("XDEL", KEY, "1-1")]
 
     async def move(fleet, views):
         [planned] = await measure_moves(fleet, [step], views)
         assert planned.method == "atomic"
-        await asyncio.to_thread(write, trio, 0, ("SELECT", 1), ("SET", KEY, "late"))
+        await asyncio.to_thread(write, trio, 0, *deletion)
         await Mover(fleet, lambda event: None).run([planned], views)
 
     with_views(trio.addresses, move)
-    assert write(trio, 2, ("DBSIZE",), ("SELECT", 1), ("GET", KEY)) == [100, "OK", "late"]
-    assert not has_imported_atomically(trio, 2)
+    assert (trio.ok(2, "DBSIZE"), has_imported_atomically(trio, 2)) == (100, False)
 
 
 @pytest.mark.parametrize("server_kind", ["valkey91"], indirect=True)
-def test_slots_that_cannot_be_copied_move_atomically_with_a_warning(trio):
-    """Only a third primary uses the other database."""
+@with_databases
+@pytest.mark.parametrize("missing", ["+migrate", "+select"])
+def test_slots_that_cannot_be_copied_move_atomically_with_a_warning(trio, missing):
     write(trio, 0, ("SET", KEY, "1"))
-    write(trio, 1, ("SELECT", 1), ("SET", *keys_in(range(9000, 9001), 1), "2"))
-    allow(trio, for_rebalance(trio.kind), without="+migrate")
+    allow(trio, for_rebalance(trio.kind), without=missing)
     file = moved_layout(trio, auth=OPS)
     transfer, warnings = preview(trio, file)
     assert (transfer["method"], warnings.count("atomic-move-risky")) == ("atomic", 1)
@@ -105,7 +127,7 @@ def test_slots_that_cannot_be_copied_move_atomically_with_a_warning(trio):
     [warning] = [warning for warning in document["warnings"] if warning["code"] == "atomic-move-risky"]
     assert (trio.ok(2, "GET", KEY), has_imported_atomically(trio, 2)) == ("1", True)
 
-    assert "+migrate" in warning["hint"]
+    assert missing in warning["hint"]
     allow(trio, for_rebalance(trio.kind))
     transfer, warnings = preview(trio, layout(trio, "0-8191", "8192-16383", "none", auth=OPS))
     assert (transfer["method"], "atomic-move-risky" in warnings) == ("copy", False)
