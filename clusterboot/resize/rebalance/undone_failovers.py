@@ -61,7 +61,8 @@ def needs_another_check(candidate: Candidate, views: Views) -> bool:
         return False
     if replica is None:
         return True
-    old_slots = candidate.primary.me.slots
+    # A new primary had no slots before the move, so its old slots are those that its replica has taken over.
+    old_slots = candidate.primary.me.slots or replica.me.slots
     slots_taken_over = old_slots & replica.me.slots
     slots_still_claimed = old_slots & primary.me.slots
     return bool(slots_still_claimed) or not slots_taken_over

@@ -13,6 +13,7 @@ import pytest
 
 from clusterboot.errors import NodeFailed
 from clusterboot.events import StepDone
+from tests.clients.load import tag
 from tests.harness import shards
 from tests.harness.asking import failing_rebalance
 from tests.harness.cli import launch
@@ -26,6 +27,8 @@ from tests.servers.trio import fill, layout
 pytestmark = pytest.mark.about("clusterboot copying")
 
 SOURCE, THIRD = 2, 3
+BUMP = rb"\*2\r\n\S+\r\nCLUSTER\r\n\S+\r\nBUMPEPOCH"
+CLAIM = rb"SETSLOT\r\n\S+\r\n\d+\r\n\S+\r\nNODE\r\n\S+\r\nTARGET"
 
 
 @contextmanager
@@ -34,7 +37,7 @@ def freezing_relay(nodes: Nodes, index: int) -> Iterator[int]:
     frozen = threading.Event()
 
     def freeze_once(request: bytes) -> None:
-        if re.search(rb"\*2\r\n\S+\r\nCLUSTER\r\n\S+\r\nBUMPEPOCH", request) and not frozen.is_set():
+        if re.search(BUMP, request) and not frozen.is_set():
             frozen.set()
             nodes.servers.stop(index)
             os.waitpid(nodes.servers.processes[index].pid, os.WUNTRACED)
@@ -113,6 +116,86 @@ def test_the_run_fails_if_the_target_has_taken_its_shard_back(start, server_kind
     assert scene.nodes.ok(scene.target, "GET", "{a}new") is None
     assert (outcome.exit, outcome.named()) == (5, [("writes-lost", "target", "replica")]), outcome
     assert "configEpoch collision" in scene.nodes.servers.log(scene.target)
+
+
+@contextmanager
+def replaced_new_primary(scene: FrozenTarget, frozen_at: bytes):
+    """Yield a run whose new primary got slots, froze at a request, and was replaced. Also yield a new key."""
+    nodes = scene.nodes
+    target_id = nodes.id(scene.target).encode()
+    target_address = nodes.addresses[scene.target]
+    seen: list[str] = []
+
+    def highest_epoch(index: int) -> str:
+        return re.search(r"cluster_current_epoch:(\d+)", nodes.ok(index, "CLUSTER", "INFO"))[1]
+
+    def outrank_target() -> None:
+        nodes.until(lambda: target_address in shards.owners(nodes.addresses[THIRD]).values(), "it has slots")
+        nodes.ok(THIRD, "CLUSTER", "BUMPEPOCH")
+        nodes.until(lambda: len({highest_epoch(index) for index in range(4)}) == 1, "all know the epoch")
+
+    def freeze_in_second_window(request: bytes) -> None:
+        request = request.replace(target_id, b"TARGET")
+        if not seen and re.search(CLAIM, request):
+            seen.append("first claim")
+        elif len(seen) == 1 and b"IMPORTING" in request:
+            if frozen_at == BUMP:
+                outrank_target()  # so that it needs a new epoch again
+            seen.append("second window")
+        elif len(seen) == 2 and re.search(frozen_at, request):
+            seen.append("frozen")
+            nodes.servers.stop(scene.target)
+            os.waitpid(nodes.servers.processes[scene.target].pid, os.WUNTRACED)
+
+    old = nodes.entries(slots=[None, None, "0-8191", "8192-16383"])[2:]
+    nodes.up(nodes.file(nodes=old))
+    fill(nodes, SOURCE, range(200), 2000)
+    nodes.ok(scene.replica, "ACL", "SETUSER", "default", "-cluster|bumpepoch")
+    with relay([nodes.ports[scene.target]], freeze_in_second_window) as port:
+        announced = {"host": "127.0.0.1", "port": nodes.ports[scene.target]}
+        entries = [
+            {"name": "target", "host": "127.0.0.1", "port": port, "announce": announced, "slots": "0-199"},
+            {
+                "name": "replica",
+                "host": "127.0.0.1",
+                "port": nodes.ports[scene.replica],
+                "replica_of": "target",
+            },
+            {**old[0], "slots": "200-8191"},
+            old[1],
+        ]
+        with launch("up", nodes.file(nodes=entries), "--rebalance", "-o", "json") as process:
+            nodes.until(
+                lambda: nodes.ok(scene.replica, "ROLE")[0] == "master" and "frozen" in seen, "it is elected"
+            )
+            replica = nodes.addresses[scene.replica]
+            slot = next(slot for slot, owner in shards.owners(replica).items() if owner == replica)
+            key = f"{{{tag(slot).decode()}}}new"
+            nodes.until(lambda: nodes.call(scene.replica, "SET", key, "x") == "OK", "it takes writes")
+            yield process, key
+
+
+@pytest.mark.parametrize("server_kind", ["redis70"], indirect=True)
+def test_the_run_fails_if_a_new_primary_has_taken_its_shard_back(start, server_kind) -> None:
+    scene = FrozenTarget(start, server_kind)
+    with replaced_new_primary(scene, frozen_at=BUMP) as (process, key):
+        read_until(process, process.stderr, "epoch-not-raised")
+        scene.nodes.servers.cont(scene.target)
+        outcome = finish(process, 120)
+    assert scene.nodes.ok(scene.target, "GET", key) is None
+    assert (outcome.exit, outcome.named()) == (5, [("writes-lost", "target", "replica")]), outcome
+
+
+@pytest.mark.parametrize("server_kind", ["redis70"], indirect=True)
+def test_a_new_primary_that_gets_its_slots_back_by_a_move_loses_no_write(start, server_kind) -> None:
+    scene = FrozenTarget(start, server_kind)
+    nodes = scene.nodes
+    with replaced_new_primary(scene, frozen_at=CLAIM) as (process, key):
+        read_until(process, process.stderr, "epoch-not-raised")
+        nodes.servers.cont(scene.target)
+        outcome = finish(process, 120)
+    assert (nodes.ok(scene.target, "GET", key), nodes.ok(scene.target, "DBSIZE")) == ("x", 2001)
+    assert outcome.exit == 0, outcome
 
 
 @pytest.mark.parametrize("server_kind", ["valkey91"], indirect=True)
