@@ -159,7 +159,7 @@ def _first_problem(replica: _Replica) -> Problem:
 
 
 def _versions_differ(replica: _Replica) -> Iterator[Problem]:
-    if problem := version_problem(replica.view, replica.primary_view):
+    if problem := version_problem(replica.view, replica.primary_view, replica.views):
         yield problem
 
 

@@ -75,12 +75,6 @@ _HINT_PLANNED = (
 )
 _HINT_NOT_MET = "upgrade one of them, or put them in separate clusters"
 _HINT_MEMBERS = "remove the nodes of one version soon: list them under 'retire' and run 'up --rebalance'"
-# A template: callers replace "{}" with the names of the replicas.
-_HINT_RUNNING = (
-    "upgrade {}, or add newer nodes and list the old ones under 'retire' ('up --rebalance'). If the "
-    f"nodes have no data yet, run '{DOWN} --reset --yes' and then "
-    "'up', which makes the older nodes the primaries"
-)
 
 
 def rdb_format_of(view: View) -> RdbFormat:
@@ -219,8 +213,17 @@ def replica_version_refusals(primary_of: Mapping[str, str], views: Views) -> Ite
         yield _replica_version_refusal(group, views, _HINT_PLANNED)
     for group in _group_by_versions(running, views):
         replicas = [replica for replica, _ in group]
-        hint = _HINT_RUNNING.format(join_words(replicas))
-        yield _replica_version_refusal(group, views, hint)
+        yield _replica_version_refusal(group, views, _upgrade_hint(replicas, views))
+
+
+def _upgrade_hint(replicas: Sequence[str], views: Views) -> str:
+    """Return the hint for replicas that are attached to primaries which they cannot read."""
+    hint = f"upgrade {join_words(replicas)}, or add newer nodes and list the old ones under 'retire' "
+    hint += "('up --rebalance')"
+    if any(view.key_count for view in views.values()):
+        return hint
+    hint += f". If the nodes have no data yet, run '{DOWN} --reset --yes' and then 'up', which makes the "
+    return hint + "older nodes the primaries"
 
 
 def _replica_version_refusal(pairs: Sequence[_Pair], views: Views, hint: str) -> Problem:
@@ -277,7 +280,7 @@ def _shard_id(view: View) -> str:
     return view.me.primary_id or view.id
 
 
-def version_problem(replica: View, primary: View | None) -> Problem | None:
+def version_problem(replica: View, primary: View | None, views: Views) -> Problem | None:
     """Return the problem of a replica whose version keeps it out of sync, or None."""
     if primary is None or can_replicate(primary, replica):
         return None
@@ -285,7 +288,7 @@ def version_problem(replica: View, primary: View | None) -> Problem | None:
         return None  # the running sync may still succeed, in the common format
     name = replica.name
     peer = primary.name
-    hint = _HINT_RUNNING.format(name)
+    hint = _upgrade_hint([name], views)
     message = f"{name} is not in sync with {peer}: {_incompatibility(primary, replica)}."
     return not_ready("versions-cannot-replicate", message, name, peer, hint=hint, lasting=Lasting.UNTIL_FIXED)
 

@@ -275,10 +275,19 @@ async def _disagreement(fleet: Asker, views_before: Views, step: Failover, deadl
         sees_promotion = promoted is not None and not promoted.is_replica
         sees_demotion = demoted is not None and demoted.primary_id == promoted_id and not demoted.slots
         if not sees_promotion or not sees_demotion:
-            return f"{name} does not yet know that {step.node} took over from {step.peer}"
+            return _missing_news(name, step)
     if not look.views[step.peer].in_sync:
         return f"{step.peer} is not in sync with {step.node}, its new primary"
     return None
+
+
+def _missing_news(name: str, step: Failover) -> str:
+    """Say what a node has yet to learn about a failover."""
+    if name == step.node:
+        return f"{name} does not yet know that {step.peer} has become its replica"
+    if name == step.peer:
+        return f"{name} has not yet become a replica of {step.node}"
+    return f"{name} does not yet know that {step.node} took over from {step.peer}"
 
 
 async def move_replicas(

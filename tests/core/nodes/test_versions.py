@@ -221,13 +221,21 @@ def test_a_replica_that_cannot_read_its_primary_is_a_problem_of_versions(
     primary: str, replica: str, info: dict[str, str], why: str | None
 ) -> None:
     b = running(replica, "b")
-    problem = versions.version_problem(replace(b, info={**b.info, **info}), running(primary))
+    problem = versions.version_problem(replace(b, info={**b.info, **info}), running(primary), Views())
     assert (problem is None) == (why is None)
     if problem is not None:
         assert (problem.code, problem.node, problem.peer) == ("versions-cannot-replicate", "b", "a")
-        assert (problem.hint, problem.lasting) == (versions._HINT_RUNNING.format("b"), Lasting.UNTIL_FIXED)
+        assert (problem.hint.partition(",")[0], problem.lasting) == ("upgrade b", Lasting.UNTIL_FIXED)
         assert str(why) in problem.message
-    assert versions.version_problem(b, None) is None
+    assert versions.version_problem(b, None, Views()) is None
+
+
+@pytest.mark.parametrize(("databases", "is_offered"), [({}, True), ({0: 1}, False)])
+def test_a_reset_is_offered_only_if_no_node_has_keys(databases, is_offered):
+    a, b = running("redis 7.0.15"), running("redis 6.2.14", "b")
+    other_shard = replace(running("redis 7.0.15", "c"), databases=databases)
+    problem = versions.version_problem(b, a, Views({"a": a, "b": b, "c": other_shard}))
+    assert ("--reset --yes" in problem.hint) == is_offered
 
 
 @pytest.mark.parametrize("old", ["d", "ad", "abd"])

@@ -134,3 +134,15 @@ async def test_a_move_waits_for_a_full_sync_from_a_target_that_began_empty() -> 
 async def test_a_move_gives_up_on_a_full_sync_without_progress() -> None:
     with pytest.raises(NodeFailed, match="b has made no progress replicating its primary a for 10 s"):
         await wait_for_replicas(Shard("b", "is stuck"), BEFORE["a"], BEFORE)
+
+
+@pytest.mark.parametrize(
+    ("name", "reason"),
+    [
+        ("new", "new does not yet know that old has become its replica"),
+        ("old", "old has not yet become a replica of new"),
+        ("other", "other does not yet know that new took over from old"),
+    ],
+)
+def test_each_node_that_lags_behind_a_failover_is_described_in_its_own_role(name, reason):
+    assert role_changes._missing_news(name, Failover("new", "old")) == reason
