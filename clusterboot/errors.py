@@ -193,7 +193,7 @@ class Problem(NamedTuple):
     How it is handled:
         exit         the exit status for this problem alone
         kind         any special handling by a run
-        urgency      the display order
+        urgency      the display order. Advice for KEYS_IN_DANGER is never followed by a resume command
         lasting      how long it persists
         hides        the less urgent problems that this problem hides. Each entry is a code, an exit status,
                      or a pair of a code and a node. The default is `state-fail`, because a cluster that is
@@ -268,11 +268,6 @@ class Problem(NamedTuple):
         """The commands that the advice does not mention. They are shown below the advice."""
         return tuple(command for command in self.commands if command not in self.advice)
 
-    @property
-    def asks_for_rerun(self) -> bool:
-        """Whether the advice tells the user to rerun the same command."""
-        return _RERUN in self.advice
-
     def suggests(self, command: str) -> bool:
         """Return whether the advice includes `command`, one of the lines in `base/command_lines`."""
         return any(command in line for line in (self.advice, *self.commands))
@@ -310,34 +305,42 @@ class Problem(NamedTuple):
 
     def with_resume_command(self, command: str) -> Problem:
         """Return the problem with the advice to run `command`, which resumes a run that stopped halfway."""
-        # After a signal, the resume command replaces any other advice.
-        if self.exit in SIGNAL_EXITS or not self.advice:
-            return self.with_hint(RESUME_HINT, extra_lines=(command,))
-        own_lines = (*self.extra_lines, *self.unmentioned_commands)
-        if command in own_lines:
-            return self
-        # The hint's own commands may rescue keys. So add nothing to them, unless the hint asks for a rerun.
-        if own_lines and not self.asks_for_rerun:
-            return self
-        return self.with_next_run(RESUME_HINT, lines=(*own_lines, command))
+        if self.urgency is Urgency.KEYS_IN_DANGER:
+            return self  # a rescue may take several rounds of `status`, and nothing may come between them
+        return self.with_next_run(RESUME_HINT, command)
 
-    def with_next_run(self, introduction: str, lines: tuple[str, ...]) -> Problem:
-        """Return the problem with `lines` below its advice. The last one is the command for the next run.
+    def with_next_run(self, introduction: str, command: str) -> Problem:
+        """Return the problem with `command` as the next run, which also takes the place of a plain rerun.
 
-        If the advice asks for a plain rerun, that command replaces it. Otherwise, `introduction` is added.
+        `introduction` is a phrase such as "continue with:".
         """
-        if not self.asks_for_rerun:
-            return self.with_remarks(f"then {introduction}")._replace(extra_lines=lines)
-        next_run = "run the command below" if len(lines) == 1 else "run the last command below"
+        if self.exit in SIGNAL_EXITS or not self.advice:  # after a signal, no other advice is needed
+            return self.with_hint(introduction, extra_lines=(command,))
+        lines = (*self.extra_lines, *self.unmentioned_commands)
+        if not lines:
+            reworded = self.with_rerun_as("run the command below")
+            if reworded == self:  # no words lead to the command yet
+                reworded = self.with_remarks(f"then {introduction}")
+            return reworded._replace(extra_lines=(command,))
+        # Lines that follow the problem's `commands` set a setting back, which the next run still needs.
+        starts_with_commands = bool(self.commands) and lines[: len(self.commands)] == self.commands
+        position = len(self.commands) if starts_with_commands else len(lines)
+        # The remarks go below the lines, because the hint may end in "run:".
+        reworded = self.with_rerun_as("continue as shown below")
+        lead_in = "; ".join((*reworded.remarks, f"then {introduction}"))
+        lines = (*lines[:position], lead_in, command, *lines[position:])
+        return reworded._replace(remarks=(), extra_lines=lines)
+
+    def with_rerun_as(self, words: str) -> Problem:
+        """Return the problem with `words` wherever its advice says to rerun the same command."""
 
         def reworded(text: str) -> str:
-            return text.replace(_RERUN, next_run)
+            return text.replace(_RERUN, words)
 
         return self._replace(
             server_steps=self.server_steps and reworded(self.server_steps),
             hint=self.hint and reworded(self.hint),
             remarks=tuple(map(reworded, self.remarks)),
-            extra_lines=lines,
         )
 
     def with_remarks(self, *remarks: str) -> Problem:

@@ -38,7 +38,7 @@ _KNOWN_ERRORS = {
         "{node} requires a password, but the topology does not specify one.",
         "add 'auth: {{password_env: REDIS_PASSWORD}}' to the topology, and export the password in that "
         "variable. Replicas also need it. If the servers have no masterauth yet, set it in their config "
-        "files and run:",
+        "files and at runtime:",
     ),
     "wrong-password": (
         r"WRONGPASS\b|ERR invalid password",
@@ -104,7 +104,7 @@ _KNOWN_ERRORS = {
     "busy": (r"BUSY\b", "{node} is busy and accepts no other commands: {text}", "wait for it{or_kill}"),
 }
 _KILL_HINT = ", or run '{}' on it, which works if the script has not written anything"
-# This command line is shown below the hint for "auth-required", which ends in "and run:". The line is not
+# This command line is shown below the hint for "auth-required", which ends in "at runtime:". The line is not
 # offered to scripts as a command to run, because it would overwrite an existing masterauth.
 _SET_MASTERAUTH = call_line(names=(), command='CONFIG SET masterauth "${REDIS_PASSWORD:?}"')
 _EXTRA_LINES = {"auth-required": (_SET_MASTERAUTH,)}

@@ -18,7 +18,6 @@ from clusterboot.cli.parameters import argument
 from clusterboot.cli.process import guard_stderr, run_async, signal_and_activity, without_option
 from clusterboot.cli.shell import Shell
 from clusterboot.errors import (
-    SIGNAL_EXITS,
     ClusterbootError,
     Exit,
     Interrupted,
@@ -361,14 +360,10 @@ class _Run:
             self._shell.note("The source is not fenced. The target has an incomplete copy.")
         if problem.kind is Kind.NEEDS_RESTORE:  # `_reworded` has already added the commands
             return problem
-        rerun = _rerun_line(sys.argv[1:], error)
-        if problem.exit in SIGNAL_EXITS or not problem.advice:
-            return problem.with_hint("start over with:", extra_lines=(rerun,))
-        lines = (*problem.extra_lines, *problem.unmentioned_commands, rerun)
         is_about_source = problem.source == self._sides[0].name
         if is_about_source:
             problem = problem.with_remarks(CHECK_SOURCE)
-        return problem.with_next_run("start over with:", lines)
+        return problem.with_next_run("start over with:", _rerun_line(sys.argv[1:], error))
 
     def _reworded(self, problem: Problem) -> Problem:
         """Return the problem with the hint, the command lines and the exit status that fit this run."""
@@ -417,7 +412,7 @@ def _with_saving_hint(problem: Problem) -> Problem:
 
 def _fenced_hint(result: MigrateResult) -> str:
     if result.pause_seconds is None:  # the cutover did not finish
-        return "the source may still refuse writes, and the target may be incomplete. Lift the fence:"
+        return "the source may be fenced, and the target may be incomplete. Lift the fence:"
     hint = "the target is complete and the source refuses writes, so make sure that the clients switch. "
     return hint + "Or go back to the source; writes to the target are not copied back:"
 

@@ -266,16 +266,8 @@ def _with_resume_command(problems: Sequence[Problem], resume: str) -> tuple[Prob
 
     reworded = [problem_after_writes(problem) for problem in problems]
     first, *others = reworded
-    commands = first.commands
-    # A problem's `extra_lines` may list the commands that change a setting, followed by the lines that set it
-    # back. In that case, put `resume` between the two, because the resumed run still needs the setting.
-    fix = first.extra_lines[: len(commands)]
-    undo = first.extra_lines[len(commands) :]
-    lists_commands_first = len(commands) > 0 and fix == commands
-    if lists_commands_first:
-        first = first._replace(extra_lines=(*fix, resume, *undo))
     first = first.with_resume_command(resume)
-    first = first._replace(commands=(*commands, resume))  # `commands` is the list for scripts
+    first = first._replace(commands=(*first.commands, resume))  # `commands` is the list for scripts
     return (first, *others)
 
 

@@ -176,10 +176,7 @@ def _fail(shell: Shell, error: ClusterbootError, restarter: _Restarter) -> Exit:
         shell.note(f"{count_of(len(restarts), 'node')} restarted so far")
     first, *others = error.problems
     problems = [first.with_resume_command(restarter.resume_command)]
-    for problem in others:
-        if problem.asks_for_rerun:
-            problem = problem.with_resume_command(restarter.resume_command)
-        problems.append(problem)
+    problems += [problem.with_rerun_as("continue with the 'roll' command above") for problem in others]
     return shell.fail("roll", problems, render.json.roll(so_far, problems))
 
 

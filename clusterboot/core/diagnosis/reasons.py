@@ -211,7 +211,7 @@ def _writes_refused(facts: Facts) -> Iterator[Problem]:
 def _cannot_save_problem(names: Sequence[str], message: str) -> Problem:
     step = (
         f"free disk space on {join_words(names)}, or fix any other cause shown in the server log. The error "
-        "persists until the next save, so then run:"
+        "persists until the next save, so then start one:"
     )
     problem = not_ready("writes-refused", message, names[0], lasting=Lasting.UNTIL_FIXED)
     return problem.with_hint(server_steps=step, commands=(call_line(names, "BGSAVE SCHEDULE"),))

@@ -228,6 +228,16 @@ class View:
         return to_int(good), to_int(required)
 
     @property
+    def required_replicas(self) -> int:
+        """How many replicas it needs to accept writes as a primary (min-replicas-to-write).
+
+        INFO reports the number of good replicas only if that setting is in use. So if CONFIG is refused and
+        INFO has that number, all the good replicas are assumed to be required.
+        """
+        good = self.info.get("min_slaves_good_slaves", "")
+        return to_int(self.config.get("min-replicas-to-write", good))
+
+    @property
     def lacks_replicas(self) -> bool:
         """Whether it rejects all writes because too few replicas are keeping up with it."""
         good, required = self.replica_quorum

@@ -171,7 +171,8 @@ def with_status_first_hint(problem: Problem, views: Views, *, writes_keys: bool 
     needs_caution = stopped and not advised and replicated
     if not needs_caution:
         return problem
-    hint = "do not start it yet: if its data is older, it would overwrite newer keys. For the next step, run:"
+    hint = "do not start it yet: if its data is older, it would overwrite newer keys. "
+    hint += "Get the next step from 'status':"
     return problem.with_hint(hint, commands=(STATUS,))
 
 

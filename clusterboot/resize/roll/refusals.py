@@ -22,15 +22,7 @@ _SHARD_IDS_SINCE = (7, 2)
 
 def required_replicas(views: Views) -> dict[str, int]:
     """Return the number of replicas that each node needs to accept writes."""
-    # If CONFIG is denied, min-replicas-to-write is unknown. But INFO reports the number of good replicas only
-    # if that setting is in use. So if INFO has that number, assume that all the good replicas are required.
-    needed = {}
-    for name, view in views.items():
-        if "min-replicas-to-write" in view.config:
-            needed[name] = to_int(view.config["min-replicas-to-write"])
-        else:
-            needed[name] = to_int(view.info.get("min_slaves_good_slaves", ""))
-    return needed
+    return {name: view.required_replicas for name, view in views.items()}
 
 
 def restart_refusals(
@@ -111,9 +103,11 @@ def _writes_refusal(blocked: Sequence[str], views: Views) -> Problem:
     lowering_lines = call_lines(zeros, all_nodes=everywhere)
     originals = {name: [f"CONFIG SET {setting} {to_int(views[name].config[setting]):d}"] for name in blocked}
     restoring_lines = call_lines(originals, all_nodes=everywhere)
-    lines = (*lowering_lines, "rerun 'roll'. Afterward, restore the config files and run:", *restoring_lines)
+    lines = (*lowering_lines, "after the roll, restore the config files and run:", *restoring_lines)
     # All lines are shown to the user, but only the lowering lines are commands to run before the rerun.
-    return problem.with_hint(f"{hint}:", commands=lowering_lines, extra_lines=lines)
+    return problem.with_hint(
+        f"{hint}, then rerun the same command:", commands=lowering_lines, extra_lines=lines
+    )
 
 
 def nodes_conf_refusals(steps: Iterable[Step], views: Views) -> Iterator[Problem]:

@@ -14,7 +14,7 @@ from clusterboot.core.nodes.parsing import parse_nodes
 from clusterboot.core.nodes.views import View, Views
 from clusterboot.core.plan.steps import Failover, Restart
 from clusterboot.core.results import RollResult
-from clusterboot.errors import Exit, Interrupted, NodeFailed, Problem, UsageError
+from clusterboot.errors import Exit, Interrupted, NodeFailed, Problem, Urgency, UsageError
 from clusterboot.events import Event, Note
 from clusterboot.render.words import format_advice
 from clusterboot.resize.roll import failovers, restart_group
@@ -69,11 +69,24 @@ def test_the_same_problem_again_is_none() -> None:
         ),
         (
             {"hint": "set it; then rerun the same command", "commands": ("CONFIG SET",)},
-            "set it; then run the last command below\nCONFIG SET\nresume",
+            "set it; then continue as shown below\nCONFIG SET\nthen continue with:\nresume",
         ),
-        ({"hint": "hold the copy:", "commands": ("save keys",)}, "hold the copy:\nsave keys"),
-        ({"hint": "run:", "remarks": ("it is safe",), "commands": ("save",)}, "run; it is safe\nsave"),
-        ({"hint": "allow it:", "extra_lines": ("ACL SETUSER",)}, "allow it:\nACL SETUSER"),
+        (
+            {"hint": "lower it:", "commands": ("lower",), "extra_lines": ("lower", "afterward:", "raise")},
+            "lower it:\nlower\nthen continue with:\nresume\nafterward:\nraise",
+        ),
+        (
+            {"hint": "hold the copy:", "commands": ("save keys",), "urgency": Urgency.KEYS_IN_DANGER},
+            "hold the copy:\nsave keys",
+        ),
+        (
+            {"hint": "run:", "remarks": ("check it",), "commands": ("save",)},
+            "run:\nsave\ncheck it; then continue with:\nresume",
+        ),
+        (
+            {"hint": "allow it:", "extra_lines": ("ACL SETUSER",)},
+            "allow it:\nACL SETUSER\nthen continue with:\nresume",
+        ),
     ],
 )
 def test_the_command_that_continues_never_comes_between_a_hint_and_its_lines(remedy, shown):
