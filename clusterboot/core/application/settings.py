@@ -23,10 +23,10 @@ _APPENDONLY = {"0": "no", "1": "yes"}
 _ALL_EVENT_CLASSES = "g$lshzxetd"
 # The values of appendfsync that a node may not fall below, each with the values that are at least as safe.
 _SAFE_FSYNC = {"always": ("always",), "everysec": ("always", "everysec")}
-_PERSISTENCE_CAUTION = (
+PERSISTENCE_CAUTION = (
     "persistence needs a writable directory with free space, and separate files for each node"
 )
-_THEN_IN_FILES = "first at runtime and then in their config files"
+THEN_IN_FILES = "first at runtime and then in their config files"
 COMPARED_SETTINGS = ("appendonly", "appendfsync", "save", _EVENTS, _COVERAGE)
 """The additional settings to read for these checks. An ordinary look at a node does not read them."""
 
@@ -124,10 +124,10 @@ class _Nodes:
             hint = "run this, then make the same change in the config file"
             return problem.with_hint(hint, commands=commands)
         if setting in ("appendonly", "save") and _is_off(new):
-            return problem.with_hint(f"turn it on for the other nodes too, {_THEN_IN_FILES}")
+            return problem.with_hint(f"turn it on for the other nodes too, {THEN_IN_FILES}")
         if all(name in self.retiring for name in usual):
-            return problem.with_hint(f"set the retiring nodes' value on all that differ, {_THEN_IN_FILES}")
-        return problem.with_hint(f"give these nodes the same value, {_THEN_IN_FILES}")
+            return problem.with_hint(f"set the retiring nodes' value on all that differ, {THEN_IN_FILES}")
+        return problem.with_hint(f"give these nodes the same value, {THEN_IN_FILES}")
 
     def turns_on_safely(self, old: str, new: str) -> bool:
         """Whether changing appendonly or save from `old` to `new` turns it on, and overwrites no files."""
@@ -167,7 +167,7 @@ def _lost_files(nodes: _Nodes) -> Iterator[Problem]:
         protected = {name for name in persistence if persistence[name] in (setting, "appendonly")}
         if models and (odd := _less_protected(nodes, setting, protected)):
             problem = nodes.blame(setting, odd, models, effect, harmless=nodes.turns_on_safely)
-            yield problem.with_remarks(_PERSISTENCE_CAUTION)
+            yield problem.with_remarks(PERSISTENCE_CAUTION)
 
 
 def _lost_fsync(nodes: _Nodes) -> Iterator[Problem]:
@@ -211,7 +211,7 @@ def _uneven_persistence(nodes: _Nodes) -> Iterator[Problem]:
             "some shards lose writes in a restart",
             key=_is_off,
             harmless=nodes.turns_on_safely,
-            caution=_PERSISTENCE_CAUTION,
+            caution=PERSISTENCE_CAUTION,
         )
 
 

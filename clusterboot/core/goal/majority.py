@@ -2,6 +2,8 @@
 
 A shard that fails over anyway gets the successor that spreads the primaries best. Any other shard keeps its
 primary, unless the loss of one host or zone would leave too few primaries to elect a replica.
+
+Failing back to the original primaries is preferred, because users set those up for the role, as with an AOF.
 """
 
 from __future__ import annotations
@@ -12,7 +14,15 @@ from clusterboot.core.goal.stages import FinalTarget, final_owners, is_movable, 
 from clusterboot.core.goal.whole_shards import can_swap_roles
 from clusterboot.core.nodes.versions import RdbFormats, mixed_formats, rdb_readable
 from clusterboot.core.nodes.views import Views, group_pairs
-from clusterboot.core.plan.placement import Place, Places, declared_primaries, declared_role, placement_of
+from clusterboot.core.plan.named_shards import with_fresh_shard_roles
+from clusterboot.core.plan.placement import (
+    Place,
+    Places,
+    declared_primaries,
+    declared_role,
+    fresh_primaries,
+    placement_of,
+)
 from clusterboot.core.plan.primary_spread import Candidates, Choice, Domains, fewest_failovers, spread_out
 from clusterboot.core.plan.shared_domains import failure_domains
 from clusterboot.topology import Node, Topology
@@ -44,7 +54,7 @@ def with_spread_primaries(
     choice = spread_out(planned, failing_over)
     # Wait until all shards are added or drained. An earlier failover could crowd a host during the moves.
     if planned.keys() == set(serving):
-        choice = _keeping_majority(as_written, choice, candidates)
+        choice = _keeping_majority(as_written, choice, candidates, formats)
 
     changed = {shard: node.name for shard, node in choice.items() if node != planned[shard]}
     if not changed:
@@ -70,12 +80,20 @@ def _with_replacements(places: Places, replacements: Mapping[str, str]) -> Place
     return changed
 
 
-def _keeping_majority(topology: Topology, choice: Choice, candidates: Candidates) -> Choice:
+def _keeping_majority(
+    topology: Topology, choice: Choice, candidates: Candidates, formats: RdbFormats
+) -> Choice:
     """Return a choice that survives the loss of any zone or, failing that, of any host; or else `choice`."""
+    original = original_primaries(topology, formats)
     for domains in failure_domains(topology.without_leaving):
-        if safe_choice := fewest_failovers(choice, candidates, domains):
+        if safe_choice := fewest_failovers(choice, candidates, domains, preferred=original):
             return safe_choice
     return choice
+
+
+def original_primaries(topology: Topology, formats: RdbFormats) -> set[str]:
+    """Return the primaries that the nodes which stay would have as a new cluster, before any failover."""
+    return fresh_primaries(with_fresh_shard_roles(topology.without_leaving, formats), formats)
 
 
 def unfit_replicas(topology: Topology, places: Places, views: Views, domains: Domains) -> list[str]:
@@ -102,7 +120,8 @@ def _spreading_successors(
     candidates = {}
     for shard, primary in primaries.items():
         candidates[shard] = [primary, *_allowed(primary, replicas.get(shard, []), pinned, formats)]
-    choice = fewest_failovers(primaries, candidates, domains) or primaries
+    original = original_primaries(topology, formats)
+    choice = fewest_failovers(primaries, candidates, domains, preferred=original) or primaries
     return {shard: node.name for shard, node in choice.items() if node.name != shard}
 
 

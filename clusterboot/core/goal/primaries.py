@@ -24,6 +24,9 @@ from clusterboot.core.plan.placement import (
 from clusterboot.core.plan.spread import pick_evenly
 from clusterboot.topology import Node, Topology
 
+# With fewer primaries than this, the survivors are not a majority when one primary fails.
+MIN_PRIMARIES = 3
+
 
 def additional_primaries(topology: Topology, current: Places, shards: int) -> list[str]:
     """Return the replicas that the topology lists as primaries and that can each start a new shard.

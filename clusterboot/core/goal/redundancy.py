@@ -15,7 +15,7 @@ from clusterboot.base.command_lines import REBALANCE
 from clusterboot.base.slots import allot_slots, union
 from clusterboot.base.wording import count_of, inflect, join_few
 from clusterboot.core.goal.forecast import fixed_places
-from clusterboot.core.goal.primaries import primaries_value
+from clusterboot.core.goal.primaries import MIN_PRIMARIES, primaries_value
 from clusterboot.core.goal.shard_roles import with_live_shard_roles
 from clusterboot.core.goal.stages import FRESH, final_target, slots_owned_and_wanted
 from clusterboot.core.plan.placement import Place, Places
@@ -24,9 +24,6 @@ from clusterboot.core.plan.shared_domains import host_by_node
 from clusterboot.core.results import Forecast
 from clusterboot.errors import Kind, Problem, warning
 from clusterboot.topology import Node, Topology
-
-# With fewer primaries than this, the survivors are not a majority when one primary fails.
-_MIN_PRIMARIES = 3
 
 _Rule = Callable[[Topology, Places, Places], Problem | None]
 
@@ -67,7 +64,7 @@ def _slot_owners(places: Places) -> list[str]:
 def _too_few_primaries(_: Topology, before: Places, after: Places) -> Problem | None:
     old_count = len(_slot_owners(before))
     new_count = len(_slot_owners(after))
-    drops_below_minimum = old_count >= _MIN_PRIMARIES and new_count < _MIN_PRIMARIES
+    drops_below_minimum = old_count >= MIN_PRIMARIES and new_count < MIN_PRIMARIES
     if not drops_below_minimum:
         return None
     primaries_left = count_of(new_count, "primary", "primaries")
@@ -111,7 +108,7 @@ def _too_few_replicas(topology: Topology, before: Places, after: Places) -> Prob
 
 def _single_point_of_failure(topology: Topology, before: Places, after: Places) -> Problem | None:
     replicas = _replica_counts(after)
-    if len(replicas) < _MIN_PRIMARIES or not all(replicas.values()):
+    if len(replicas) < MIN_PRIMARIES or not all(replicas.values()):
         return None  # the other rules name the cause
     zones = {node.name: node.zone for node in topology.nodes if node.zone}
     for kind, domains in (("zone", zones), ("host", host_by_node(topology))):
@@ -158,7 +155,7 @@ def _keeping_edits(rule: _Rule, topology: Topology, before: Places, after: Place
     old_replicas = _replica_counts(before)
     old_count = len(old_replicas)
     new_count = len(_slot_owners(after))
-    fewest_primaries = min(old_count, _MIN_PRIMARIES)
+    fewest_primaries = min(old_count, MIN_PRIMARIES)
     # With this many primaries, a cluster that can fail over now can still do so after the run.
     enough_primaries = max(new_count, fewest_primaries)
     shard_size = len(after) // enough_primaries

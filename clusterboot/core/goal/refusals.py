@@ -8,12 +8,17 @@ not answer. With `slots: none`, only the rules in `_MEET_RULES` apply.
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 
 from clusterboot.base.command_lines import REBALANCE, TAKEOVER, call_line, config_set_lines
 from clusterboot.base.slots import NO_SLOTS, union
 from clusterboot.base.wording import count_of, join_few, join_words, with_verb
-from clusterboot.core.goal.primaries import more_primaries_hint, primaries_key_text
+from clusterboot.core.goal.primaries import (
+    MIN_PRIMARIES,
+    more_primaries_hint,
+    primaries_key_text,
+    primaries_value,
+)
 from clusterboot.core.goal.situation import Situation
 from clusterboot.core.nodes.views import to_int
 from clusterboot.core.plan.contents import no_stats_refusal, stats_on_value
@@ -22,6 +27,7 @@ from clusterboot.core.plan.steps import connected_groups
 from clusterboot.core.safety.fence import fenced_problem, is_fenced
 from clusterboot.core.safety.separate_clusters import join_refusals, outranked_owner_refusals
 from clusterboot.errors import SKIP_REST, Lasting, Problem, refusal
+from clusterboot.topology import Topology
 
 
 def topology_refusals(situation: Situation) -> tuple[tuple[Problem, ...], frozenset[Problem]]:
@@ -247,23 +253,50 @@ def _too_many_leave(situation: Situation) -> Iterator[Problem]:
 
 def _too_few_replicas_left(situation: Situation) -> Iterator[Problem]:
     topology = situation.topology
+    if not situation.stages or not topology.leaving:
+        return
+    lacking = _lacking_replicas(situation)
+    if not lacking:
+        return
+    details = [
+        f"{name} would have {count or 'none'} of {topology.replicas}" for name, count in lacking.items()
+    ]
+    message = f"without the retiring nodes, there would be too few replicas: {join_few(details)}."
+    hint = "add nodes, or lower 'replicas' in the topology to accept fewer copies"
+    for edit, edited in _edits_for_fewer_shards(situation, lacking):
+        outcome = Situation(edited, situation.views, rebalance=True)
+        if not _lacking_replicas(outcome):
+            hint = f"{edit}, so that the remaining nodes form fewer shards; or {hint}"
+            break
+    yield refusal("retire-too-few-left", message, next(iter(lacking)), hint=hint)
+
+
+def _lacking_replicas(situation: Situation) -> dict[str, int]:
+    """Return the final number of replicas of each primary that ends up with too few."""
     placement = situation.final.placement
-    replicas = Counter(placement.primary_of.values())
+    counts = Counter(placement.primary_of.values())
     primaries = [name for name, place in placement.places.items() if place.role == "primary"]
-    lacking = [name for name in primaries if replicas[name] < topology.replicas]
-    if situation.stages and topology.leaving and lacking:
-        details = []
-        for name in lacking:
-            count = replicas[name] or "none"
-            details.append(f"{name} would have {count} of {topology.replicas}")
-        shard_size = 1 + topology.replicas
-        hint = "add nodes, or lower 'replicas' in the topology"
-        if topology.primaries:
-            hint = "add nodes, or lower 'primaries' or 'replicas' in the topology"
-        elif len(placement.places) >= 3 * shard_size:  # a failover needs three primaries
-            hint = f"set 'role: replica' on one of the remaining primaries; or {hint}"
-        message = f"without the retiring nodes, there would be too few replicas: {join_few(details)}."
-        yield refusal("retire-too-few-left", message, lacking[0], hint=hint)
+    return {name: counts[name] for name in primaries if counts[name] < situation.topology.replicas}
+
+
+def _edits_for_fewer_shards(situation: Situation, lacking: Collection[str]) -> Iterator[tuple[str, Topology]]:
+    """Yield valid edits that turn primaries into replicas, each with the edited topology."""
+    written = situation.as_written
+    staying = situation.topology.without_leaving
+    shard_count = len(staying.nodes) // (1 + written.replicas)
+    if shard_count < MIN_PRIMARIES:
+        return
+    primaries = primaries_value(staying, shard_count)
+    yield f"set 'primaries: {primaries}' in the topology", written._replace(primaries=primaries)
+    # That is not enough if the topology pins too many primaries. A pin by `role` alone is easy to change.
+    followed = {node.replica_of for node in written.nodes}
+    for node in written.nodes:
+        if node.name in lacking and node.slots is None and node.name not in followed:
+            nodes = tuple(
+                other._replace(role="replica") if other is node else other for other in written.nodes
+            )
+            yield f"give {node.name} 'role: replica' in the topology", written._replace(nodes=nodes)
+            return
 
 
 def _writes_would_stop(situation: Situation) -> Iterator[Problem]:

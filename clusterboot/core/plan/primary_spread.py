@@ -125,15 +125,21 @@ def may_fail(count: int, primary_count: int) -> bool:
     return primary_count - count > count
 
 
-def fewest_failovers(choice: Choice, candidates: Candidates, domains: Domains) -> Choice | None:
-    """Return the choice without a `crowded_domain` that needs the fewest failovers, if there is one."""
+def fewest_failovers(
+    choice: Choice, candidates: Candidates, domains: Domains, preferred: Collection[str]
+) -> Choice | None:
+    """Return the choice without a `crowded_domain` that needs the fewest failovers, if there is one.
 
-    def cost(option: Choice) -> tuple[int, Spread]:
+    Among equally few failovers, the `preferred` nodes become or stay primaries.
+    """
+
+    def cost(option: Choice) -> tuple[int, int, Spread]:
         failovers = sum(1 for shard, node in option.items() if node.name != shard)
-        return failovers, spread_of(option.values())
+        not_preferred = sum(1 for node in option.values() if node.name not in preferred)
+        return failovers, not_preferred, spread_of(option.values())
 
     while crowded := crowded_domain([node.name for node in choice.values()], domains):
-        options = list(_with_one_fewer([crowded], choice, candidates, domains))
+        options = list(_with_one_fewer([crowded], choice, candidates, domains, preferred))
         if not options:
             return None
         choice = min(options, key=cost)
@@ -141,7 +147,7 @@ def fewest_failovers(choice: Choice, candidates: Candidates, domains: Domains) -
 
 
 def _with_one_fewer(
-    route: Sequence[str], choice: Choice, candidates: Candidates, domains: Domains
+    route: Sequence[str], choice: Choice, candidates: Candidates, domains: Domains, preferred: Collection[str]
 ) -> Iterator[Choice]:
     """Yield the choices that pass one primary from the last domain of `route` to a domain that has room.
 
@@ -154,12 +160,14 @@ def _with_one_fewer(
         if domain_by_shard[shard] == route[-1]:
             moves += [(shard, node) for node in nodes]
 
-    def added_failovers(move: tuple[str, Node]) -> int:
+    def added_cost(move: tuple[str, Node]) -> tuple[int, int]:
         shard, node = move
-        return (node.name != shard) - (choice[shard].name != shard)
+        added_failovers = (node.name != shard) - (choice[shard].name != shard)
+        preferred_lost = (choice[shard].name in preferred) - (node.name in preferred)
+        return added_failovers, preferred_lost
 
     tried = set(route)
-    for shard, node in sorted(moves, key=added_failovers):
+    for shard, node in sorted(moves, key=added_cost):
         target = domains.get(node.name, node.name)
         if target in tried:
             continue
@@ -168,4 +176,4 @@ def _with_one_fewer(
         if may_fail(counts[target] + 1, len(choice)):
             yield moved
         else:
-            yield from _with_one_fewer([*route, target], moved, candidates, domains)
+            yield from _with_one_fewer([*route, target], moved, candidates, domains, preferred)

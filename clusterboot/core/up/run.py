@@ -343,20 +343,23 @@ def forecast_for(run: Run, goal: Goal) -> Forecast:
 
 def _warn_about_outcome(run: Run, goal: Goal) -> None:
     from clusterboot.core.goal.pins import pin_warnings
+    from clusterboot.core.goal.side_effects import stopped_write_warnings
 
     forecast = forecast_for(run, goal)
-    warn_about_redundancy(run, run.topology, forecast)
+    warn_about_redundancy(run, run.topology, forecast, goal.views)
     run.warn(pin_warnings(run.topology, forecast, goal.views))
+    run.warn(stopped_write_warnings(goal.target.places, forecast.steps, goal.views))
 
 
-def warn_about_redundancy(run: Run, topology: Topology, forecast: Forecast) -> None:
+def warn_about_redundancy(run: Run, topology: Topology, forecast: Forecast, views: Views) -> None:
     """Warn about the redundancy that the run will give up, while the user can still stop the run.
 
     A dry run has these warnings only in its result.
     """
     from clusterboot.core.goal.redundancy import redundancy_warnings
+    from clusterboot.core.goal.side_effects import lost_aof_warnings
 
-    run.given_up = tuple(redundancy_warnings(topology, forecast))
+    run.given_up = (*redundancy_warnings(topology, forecast), *lost_aof_warnings(topology, forecast, views))
     if not run.dry_run:
         run.warn(run.given_up)
 

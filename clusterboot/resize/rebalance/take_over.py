@@ -442,7 +442,7 @@ class TakeoverStage:
         if forecast.more_steps:
             # Compare with the cluster as it will be after the takeovers, because a real run warns only then.
             taken_over = apply_steps(forecast.before, steps)
-            warn_about_redundancy(run, topology, forecast._replace(before=taken_over))
+            warn_about_redundancy(run, topology, forecast._replace(before=taken_over), views)
 
     def _places_after(self, steps: Sequence[TakeOver]) -> dict[str, Place]:
         """Return the place of each node in the topology, once `steps` have run."""

@@ -23,6 +23,8 @@ from dataclasses import replace
 from clusterboot import errors
 from clusterboot.base.wording import count_of
 from clusterboot.core.control.grace import on_early_exit
+from clusterboot.core.goal.forecast import forecast_roll
+from clusterboot.core.goal.side_effects import lost_aof_warnings
 from clusterboot.core.keys.unserved_keys import count_unserved_keys, unserved_warnings
 from clusterboot.core.nodes.views import Views
 from clusterboot.core.plan.steps import Failover, Restart
@@ -125,7 +127,10 @@ class _Run:
 
     async def check(self, views: Views) -> None:
         """Raise an error if anything forbids the run. Changes nothing."""
-        await check_plan(self.request, self._plan(views), views, self._log.warnings.add)
+        steps = self._plan(views)
+        await check_plan(self.request, steps, views, self._log.warnings.add)
+        forecast = forecast_roll(self._result._replace(steps=steps))
+        self._log.warnings.add(lost_aof_warnings(self.request.topology, forecast, views))
         self._result = await _save_unserved(self.request, self._result, views, dry_run=True)
 
     def forecast(self, views: Views) -> RollResult:

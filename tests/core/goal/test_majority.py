@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 import re
 from collections import Counter
 from itertools import chain, product
@@ -206,10 +207,28 @@ def test_the_primaries_are_spread_only_once_the_shards_are_final():
     assert len({world[name].ip for name in owners(world)}) == 3
 
 
+@pytest.mark.parametrize("failed_over", ["g", "ce", "ac"])
+def test_a_host_with_only_replicas_retires_after_the_advised_edit(failed_over):
+    world = on_hosts("a1b2 c2d3 e3f4 g4h1")
+    for name in failed_over:
+        world.do(Failover(chr(ord(name) + 1), name))
+    for host in range(1, 5):
+        on_host = [name for name, server in world.servers.items() if server.ip == f"10.0.0.{host}"]
+        top = file(world, sorted(set(world.servers) - set(on_host)), leave=" ".join(on_host))
+        refusals = assess(world, top)[0].refusals
+        if not any(world[name].slots for name in on_host):
+            assert refusals[0].hint.startswith("set 'primaries: 3' in the topology")
+            live(world, top._replace(primaries=3))
+            assert len(owners(world)) == 3
+            return
+    pytest.fail("every host has a primary")
+
+
 @examples(400)
-@given(st.lists(st.text("12345", min_size=1, max_size=3), min_size=3, max_size=7))
-@example(["14", "123", "24", "21"])  # the second host needs the place that the first would take
-def test_no_choice_needs_fewer_failovers(hosts_by_shard):
+@given(st.lists(st.text("12345", min_size=1, max_size=3), min_size=3, max_size=7), st.randoms())
+# The second host needs the place that the first would take.
+@example(["14", "123", "24", "21"], random.Random(0))
+def test_no_choice_needs_fewer_failovers(hosts_by_shard, dice):
     shards = [
         [Node(f"{number}-{index}", host, 1) for index, host in enumerate(hosts)]
         for number, hosts in enumerate(hosts_by_shard)
@@ -222,5 +241,6 @@ def test_no_choice_needs_fewer_failovers(hosts_by_shard):
 
     costs = {cost(nodes) for nodes in product(*shards)} - {None}
     hosts = {node.name: node.host for node in chain(*shards)}
-    choice = fewest_failovers(current, dict(zip(current, shards, strict=True)), hosts)
+    preferred = {dice.choice(shard).name for shard in shards}
+    choice = fewest_failovers(current, dict(zip(current, shards, strict=True)), hosts, preferred)
     assert (choice and cost(choice.values())) == min(costs, default=None)

@@ -103,7 +103,7 @@ def test_a_replica_leaves_only_after_a_drained_primary_has_taken_its_place() -> 
     world = running(4, 1)
     stay = ("p1", "p2", "p3", "p1-1", "p2-1", "p4")
     [refusal] = assess(world, file(world, stay, leave="p3-1 p4-1"))[0].refusals
-    assert str(refusal.hint).startswith("set 'role: replica' on one of the remaining primaries; or add nodes")
+    assert str(refusal.hint).startswith("set 'primaries: 3' in the topology")
     top = file(world, stay, leave="p3-1 p4-1", p4=R)
     adopted, _ = assess(world, top)
     assert kinds([*adopted.stages[0]]) == ["slots-move"]
@@ -171,6 +171,8 @@ def test_half_of_the_primaries_or_needed_replicas_must_not_leave() -> None:
     stay = [name for name in world.servers if name != "p1-1"]
     refusals = assess(world, file(world, stay, leave="p1-1", p1=P, p2=P, p3=P, p4=P))[0].refusals
     assert shown(refusals) == REFUSALS["a primary could replace the replica that leaves"]
+    live(world, file(world, stay, leave="p1-1", p1=R, p2=P, p3=P, p4=P))
+    assert sorted(owners(world)) == ["p2", "p3", "p4"]
 
 
 def test_a_leaving_primary_is_succeeded_by_its_replica_that_the_file_calls_primary() -> None:

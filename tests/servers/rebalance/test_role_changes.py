@@ -32,7 +32,7 @@ from tests.harness.asking import with_views
 from tests.models import virtual_clock
 from tests.models.world import fresh, topology
 from tests.servers.conftest import Start, Take
-from tests.servers.pool import TIMERS, Nodes, up_with_signal
+from tests.servers.pool import TIMERS, Nodes, problems, up_with_signal
 from tests.servers.trio import layout
 
 pytestmark = pytest.mark.about("clusterboot copying")
@@ -201,3 +201,21 @@ def test_a_member_that_some_nodes_have_forgotten_leaves_with_the_next_run(nodes:
     three.up(file, "--rebalance")
     assert three.id(2) != old_id
     assert [three.ok(index, "CLUSTER", "NODES").count("\n") for index in range(3)] == [2, 2, 1]
+
+
+@pytest.mark.parametrize("server_kind", ["redis70"], indirect=True)
+def test_a_swap_of_required_replicas_warns_and_its_hint_keeps_writes_working(start, server_kind) -> None:
+    nodes = start(4, kind=server_kind, extra=("--repl-diskless-sync-delay", "0"))
+    nodes.ready_up(layout(nodes, "0-8191", "8192-16383", 0, 1))
+    nodes.configure({"min-replicas-to-write": "1"})
+    swapped = layout(nodes, "0-8191", "8192-16383", 1, 0)
+    preview = nodes.up(swapped, "--rebalance", "--dry-run", "-o", "json")
+    [warning] = problems(preview, "warnings", "writes-stop-during-sync")
+    assert nodes.up(swapped, "--rebalance", "-o", "json").codes("warnings").count(warning["code"]) == 1
+
+    back = layout(nodes, "0-8191", "8192-16383", 0, 1)
+    [warning] = problems(
+        nodes.up(back, "--rebalance", "--dry-run", "-o", "json"), "warnings", warning["code"]
+    )
+    nodes.obey(back, warning)
+    assert warning["code"] not in nodes.up(back, "--rebalance", "--dry-run", "-o", "json").codes("warnings")

@@ -324,6 +324,31 @@ def test_roll_refuses_wrong_commands_and_clusters_before_the_first_restart(start
         assert run("roll", file, *words, exit=2).err.startswith(f"error: {message}")
 
 
+def test_a_roll_says_that_it_ends_without_an_aof_and_resumes_after_a_refusal(start: Start) -> None:
+    two = start(2, kind="redis70", node_timeout=2000, extra=QUICK)
+    file = two.file(replicas=1)
+    two.ready_up(file)
+    two.ok(0, "CONFIG", "SET", "appendonly", "yes")
+    unit = Unit(two)
+    assert "aof-given-up" in run("roll", file, "--dry-run", "-o", "json", *unit.command).codes("warnings")
+
+    def restart_and_require_a_replica(index: int) -> None:
+        two.servers.restart(index)
+        two.ok(1, "CONFIG", "SET", "min-replicas-to-write", 1)
+
+    unit.restart = restart_and_require_a_replica
+    with unit.working():
+        stopped = run("roll", file, "-o", "json", *unit.command, exit=5)
+        assert (stopped.codes(), "aof-given-up" in stopped.codes("warnings")) == (["writes-would-stop"], True)
+        [problem] = stopped.json()["errors"]
+        two.obey(file, problem)
+        unit.restart = two.servers.restart
+        [resume] = [line for line in problem["hint"].splitlines() if "--since" in line]
+        since = re.search(r"--since (\S+)", resume)[1]
+        run("roll", file, "--since", since, *unit.command)
+    assert unit.restarted == two.addresses[::-1], "each node has restarted once"
+
+
 @pytest.mark.parametrize(
     ("command", "waits"), [pytest.param(("INFO",), 0, marks=pytest.mark.smoke), (("GET", "key"), 1)]
 )
