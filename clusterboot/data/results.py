@@ -83,10 +83,14 @@ class CompareResult(NamedTuple):
 
 
 class WriteRate(NamedTuple):
-    """How many `writes` a source gets per second, and their `size` in bytes."""
+    """How many `writes` a source gets per second, and their `size` in bytes.
+
+    Without `is_size_known`, the real size may be many times as big.
+    """
 
     writes: int
     size: int
+    is_size_known: bool = True
 
 
 class BacklogCover(NamedTuple):

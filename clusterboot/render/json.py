@@ -310,7 +310,7 @@ def migrate(
     document["deleted"] = result.discarded.deleted
     rate = result.write_rate
     document["writes_per_second"] = rate.writes if rate else None
-    document["write_bytes_per_second"] = rate.size if rate else None
+    document["write_bytes_per_second"] = rate.size if rate and rate.is_size_known else None
     backlog = result.backlog
     document["backlog_seconds"] = round(backlog.seconds, 1) if backlog else None
     document["backlog_bytes_for_a_minute"] = backlog.size_for_a_minute if backlog else None

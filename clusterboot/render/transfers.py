@@ -127,9 +127,14 @@ def migrate(page: Page, result: MigrateResult, source: str, target: str, *, swit
         _add_memory(page, copy)
         if rate := result.write_rate:
             writes = f"{large_count(rate.writes, 'write')} a second"
-            if rate.size >= MEGABYTE:
+            if rate.is_size_known and rate.size >= MEGABYTE:
                 writes += f" ({megabytes(rate.size)}/s)"
             page.line(f"  the source can be followed and fenced; right now, it gets {writes}", hang=4)
+            if not rate.is_size_known:
+                page.line(
+                    "  how long its backlog lasts is unknown, because it runs scripts and has no replica",
+                    hang=4,
+                )
         if result.backlog:
             page.line(f"  {_backlog_summary(result.backlog)}", hang=4)
         if result.no_way_back:

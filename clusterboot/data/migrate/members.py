@@ -139,7 +139,11 @@ async def measure_writes(
     after = await read_statistics(session, owners)
     seconds = now() - start
     rates = [write_rate(first, second, seconds, table) for first, second in zip(before, after, strict=True)]
-    total = WriteRate(writes=sum(rate.writes for rate in rates), size=sum(rate.size for rate in rates))
+    total = WriteRate(
+        writes=sum(rate.writes for rate in rates),
+        size=sum(rate.size for rate in rates),
+        is_size_known=all(rate.is_size_known for rate in rates),
+    )
     return total, backlog_cover(after, rates)
 
 

@@ -18,6 +18,7 @@ _FOLLOWED = WriteRate(writes=20_000, size=25 * MEGABYTE)
 _POPS_FROM_SEVERAL = frozenset(b"BLPOP BRPOP BZPOPMIN BZPOPMAX LMPOP BLMPOP ZMPOP BZMPOP".split())
 # Redis 6.2 describes this command as if it could name several keys.
 _SINGLE_KEY = frozenset([b"MEMORY"])
+_SCRIPT_CALLS = ("eval", "evalsha", "fcall")
 
 
 class Statistics(NamedTuple):
@@ -57,13 +58,22 @@ def write_rate(before: Statistics, after: Statistics, seconds: float, table: Com
         return WriteRate(writes=0, size=0)
     if before.fields.get("repl_backlog_active") == "1":
         size = growth("master_repl_offset")
-    else:  # the offset stands still, so count all commands. Those that read are short
+        is_size_known = True
+    else:
+        # The offset stands still, so count all commands. Those that read are short. But a script replicates
+        # the writes that it makes, which may be much longer than its call.
         size = growth("total_net_input_bytes")
-    return WriteRate(writes=round(writes / seconds), size=round(size / seconds))
+        is_size_known = all(after.calls.get(name) == before.calls.get(name) for name in _SCRIPT_CALLS)
+    return WriteRate(writes=round(writes / seconds), size=round(size / seconds), is_size_known=is_size_known)
 
 
 def backlog_cover(primaries: Sequence[Statistics], rates: Sequence[WriteRate]) -> BacklogCover | None:
-    """Return how long the primaries' replication backlogs last at these rates, or None without writes."""
+    """Return how long the primaries' replication backlogs last at these rates.
+
+    Returns None if there are no writes, or if their size is unknown.
+    """
+    if not all(rate.is_size_known for rate in rates):
+        return None
     seconds = [
         to_int(primary.fields.get("repl_backlog_size", "")) / rate.size
         for primary, rate in zip(primaries, rates, strict=True)

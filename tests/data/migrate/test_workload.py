@@ -31,7 +31,26 @@ def test_only_what_would_be_replicated_counts(backlog, fields, rate):
     before = Statistics({"repl_backlog_active": backlog}, {"set": 20})
     traffic = {"total_net_input_bytes": "8000", "master_repl_offset": "2000"}
     after = Statistics(traffic | fields, {"set": 120, "get": 500, "cluster|nodes": 8})
-    assert write_rate(before, after, 2, TABLE) == rate
+    assert write_rate(before, after, 2, TABLE) == WriteRate(*rate)
+
+
+@pytest.mark.parametrize(
+    ("backlog", "calls", "is_known"),
+    [
+        ("0", {"evalsha": 8}, False),
+        ("0", {"fcall": 1}, False),
+        ("1", {"evalsha": 8}, True),
+        ("0", {"eval_ro": 8}, True),
+        ("0", {}, True),
+    ],
+)
+def test_what_scripts_replicate_is_known_only_from_a_backlog(backlog, calls, is_known):
+    before = Statistics({"repl_backlog_active": backlog}, {"evalsha": 7})
+    traffic = {"total_net_input_bytes": "80", "master_repl_offset": "200", "rdb_changes_since_last_save": "9"}
+    after = Statistics(traffic, {"set": 9, "evalsha": 7} | calls)
+    rate = write_rate(before, after, 1, TABLE)
+    assert (rate.writes, rate.is_size_known) == (9, is_known)
+    assert (backlog_cover([after, after], [WriteRate(1, 100), rate]) is not None) == is_known
 
 
 def test_too_many_writes_or_bytes_get_a_warning():

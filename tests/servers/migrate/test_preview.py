@@ -115,6 +115,21 @@ def test_a_dry_run_says_how_long_the_backlog_lasts_and_changes_no_setting(cluste
     )
 
 
+def test_a_dry_run_gives_no_figure_for_scripts_until_the_source_has_a_backlog(cluster):
+    move = Move(server(cluster), cluster(1).form())
+    figures = ("backlog_seconds", "backlog_bytes_for_a_minute", "write_bytes_per_second")
+    script = "redis.call('SET', 'page', string.rep('x', 10000))"
+    with repeating(lambda: move.source.call(0, "EVAL", script, 0), lambda: 0.01):
+        document = move.run("--dry-run").json()
+        assert [document[name] for name in figures] == [None] * 3
+        assert "is unknown" in run("migrate", move.source.path, move.target.path, "--dry-run").out
+        move.source.ok(0, "CONFIG", "SET", "repl-diskless-sync-delay", 0)
+        replica = server(cluster, "--replicaof", "127.0.0.1", str(move.source.ports[0]))
+        replica.until(lambda: replica.info(0, "replication")["master_link_status"] == "up", "it is in sync")
+        document = move.run("--dry-run").json()
+    assert document["write_bytes_per_second"] > 5000 * document["writes_per_second"] > 0
+
+
 def test_a_distant_target_gets_a_warning_at_once_with_a_pause_that_works(cluster):
     move = Move(server(cluster), server(cluster, "--maxmemory", "1gb"), "--to-standalone")
     with Distance([move.target.address], 0.1) as far:
