@@ -13,7 +13,6 @@ from clusterboot.core.nodes.views import View, to_int
 from clusterboot.data.session import Session
 from clusterboot.errors import NodeFailed, Problem, node_problem, warning
 from clusterboot.wire.ask import (
-    ANSWER_SECONDS,
     COMMAND_STATS,
     Asker,
     as_text,
@@ -67,7 +66,7 @@ def is_wide_gap(missing: int, total: int) -> bool:
     return missing > allowance
 
 
-async def with_fresh_info(fleet: Asker, view: View, timeout: float = ANSWER_SECONDS) -> View:
+async def with_fresh_info(fleet: Asker, view: View, timeout: float | None = None) -> View:
     """Return the view with the server's current INFO and key counts. Raises NodeFailed."""
     [reply] = await ask_or_raise(fleet, view.name, ("INFO",), timeout=timeout)
     info, databases = parse_info(reply)

@@ -7,6 +7,9 @@ Before a new connection carries a request, two things must hold:
 - No write from the old connection can still run. A proxy or the node's own buffer may hold one for long, and
   it would then overwrite a newer value. So the old connection is killed on the node.
 
+A connection whose packets are dropped without a reset counts as broken too, but only if it can be replaced.
+The silence may also be a frozen server or a short blackout, which the old connection would have survived.
+
 `wire/outages` decides whether, and for how long, a failed request is repeated.
 """
 
@@ -30,6 +33,8 @@ from clusterboot.wire.reply_limit import FreeMemory
 _INFO_SERVER = encode_command(b"INFO", b"server")
 RAW_INFO_REPLICATION = encode_command(b"INFO", b"replication")
 _CLIENT_ID = encode_command(b"CLIENT", b"ID")
+# No client has this ID, so the command only shows whether it is allowed.
+_KILL_NOBODY = encode_command(b"CLIENT", b"KILL", b"ID", b"%d" % (2**63 - 1))
 _KILL_RULES = ("+client|id", "+client|kill")
 
 T = TypeVar("T")
@@ -40,16 +45,25 @@ class LastingConnection:
     """A connection to the server in `view`, with a database selected. It carries one request at a time.
 
     It opens with the first request, and closes with `stack`. Every failure raises NodeFailed.
+    `is_feed` means that it carries a replication stream.
     """
 
     def __init__(
-        self, fleet: Asker, view: View, stack: AsyncExitStack, database: int = 0, *, writes: bool = False
+        self,
+        fleet: Asker,
+        view: View,
+        stack: AsyncExitStack,
+        database: int = 0,
+        *,
+        writes: bool = False,
+        is_feed: bool = False,
     ) -> None:
         self.node = view.name
         self._fleet = fleet
         self._view = view
         self._database = database
         self._writes = writes
+        self._is_feed = is_feed
         self._connection: RawConnection | None = None
         self._client_id: RawReply = None  # the node's reply to CLIENT ID on that connection
         self._opened = AsyncExitStack()
@@ -126,6 +140,8 @@ class LastingConnection:
         client_id = await self._identify(new)
         if old and old.failure and self._writes:
             await self._kill_old(new, old.failure)
+        if await self._is_replaceable(new, client_id):
+            new.notice_drops()
         await new.select(self._database)
         self._connection = new
         self._client_id = client_id
@@ -146,6 +162,20 @@ class LastingConnection:
         if self._connection and info_fields(replication).get("role") != self._view.info.get("role"):
             raise NodeFailed.of("primary-changed", f"{self.node} failed over during the run.", node=self.node)
         return client_id[0] if client_id else None
+
+    async def _is_replaceable(self, connection: RawConnection, client_id: RawReply) -> bool:
+        """Return whether the run is sure to survive the loss of this connection."""
+        if not self._fleet.outages.waits_out(self.node, Cause.HUNG_UP):
+            return False
+        if self._is_feed:  # the primary keeps all missed writes for an open feed, but few for a new one
+            return False
+        if not self._writes:
+            return True
+        if not isinstance(client_id, int):
+            return False
+        [reply] = await connection.ask("CLIENT KILL", _KILL_NOBODY, count=1)
+        self._raise_if_not_run([reply])
+        return isinstance(reply, int)
 
     async def _kill_old(self, new: RawConnection, failure: Problem) -> None:
         """Close the node's end of the connection that had this `failure`. Raises NodeFailed if it cannot."""

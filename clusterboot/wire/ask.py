@@ -69,9 +69,15 @@ class Asker(Protocol):
         """The round-trip time to the farthest node that has answered, in seconds."""
 
     async def ask(
-        self, name: str, *commands: Command, timeout: float = ..., pacing: Pacing | None = ...
+        self, name: str, *commands: Command, timeout: float | None = ..., pacing: Pacing | None = ...
     ) -> list[Reply]:
-        """Send commands to a node and return the replies. Raises NodeFailed if it does not answer."""
+        """Send commands to a node and return the replies. Raises NodeFailed if it does not answer.
+
+        Without a `timeout`, the limit is ANSWER_SECONDS, or as long as `outages` waits for this node.
+        """
+
+    async def ask_or_withdraw(self, name: str, command: Command) -> Reply:
+        """Like `ask`, but this machine stops resending the command once the caller has given up."""
 
     async def ask_parallel(self, name: str, *commands: Command, timeout: float = ...) -> list[Reply]:
         """Like `ask`, but over several connections in parallel, for commands that block their client."""
@@ -158,7 +164,7 @@ def as_text(reply: Reply) -> str:
 
 
 async def ask_or_raise(
-    fleet: Asker, name: str, *commands: Command, timeout: float = ANSWER_SECONDS
+    fleet: Asker, name: str, *commands: Command, timeout: float | None = None
 ) -> list[Reply]:
     """Send commands to a node and return the replies. Raises NodeFailed on an error reply or no reply."""
     replies = await fleet.ask(name, *commands, timeout=timeout)

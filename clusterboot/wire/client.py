@@ -20,7 +20,6 @@ from redis.exceptions import RedisError, ResponseError
 
 from clusterboot.base.addresses import is_ip_address, is_unix_socket
 from clusterboot.base.causes import Cause
-from clusterboot.base.deadline import note_progress
 from clusterboot.base.x509 import Certificate
 from clusterboot.errors import NodeFailed, Problem, UsageError
 from clusterboot.topology import Credential, Node, Tls, Topology
@@ -28,11 +27,12 @@ from clusterboot.wire import failures
 from clusterboot.wire.ask import ANSWER_SECONDS, PING, Pacing, now, with_distance
 from clusterboot.wire.connection import Connection, exchange
 from clusterboot.wire.open_files import raise_nofile_limit
-from clusterboot.wire.outages import BUSY, OUTAGE_SECONDS, Outages, raise_if_not_run
+from clusterboot.wire.outages import BUSY, OUTAGE_SECONDS, Outages, outlasting_deadline, raise_if_not_run
 from clusterboot.wire.pauses import timeout_without_pauses
 from clusterboot.wire.raw import RawConnection
 from clusterboot.wire.replies import Command, Login, Rejected, Reply, hide_secrets, slow_reply_problem
 from clusterboot.wire.resolve import probe_port, resolve
+from clusterboot.wire.socket_options import DISCARD_UNSENT, SocketOption, drop_detection, turn_off, turn_on
 from clusterboot.wire.tls import answers_without_tls, read_certificate, tls_context
 from clusterboot.wire.traffic import OnExchange, Recorder
 
@@ -231,20 +231,23 @@ class Fleet:
         await asyncio.wait(self._prefetched.values(), timeout=_PREFETCH_SECONDS)
 
     async def ask(
-        self, name: str, *commands: Command, timeout: float = ANSWER_SECONDS, pacing: Pacing | None = None
+        self, name: str, *commands: Command, timeout: float | None = None, pacing: Pacing | None = None
     ) -> list[Reply]:
         """Send `commands` to a node in one pipeline and return one reply per command.
 
         `timeout` is in seconds and applies to each reply, not to the whole pipeline. On a busy machine,
-        reading thousands of replies can take longer than `timeout`.
+        reading thousands of replies can take longer than `timeout`. A caller that gives none leaves the limit
+        to the run: ANSWER_SECONDS, or as long as `outages` waits for this node.
 
         Connects first if necessary, and each step of that may take CONNECT_SECONDS. A `Login` in a command
         becomes AUTH with the named node's credentials. Error replies are `Rejected` values. Raises NodeFailed
         if the node is unreachable, rejects the credentials or does not answer in time. The next `ask` then
         reconnects.
         """
-        if self.outages.waits_out(name, Cause.SILENT):
-            return await self._ask_through_outages(name, commands, pacing)
+        if timeout is None:
+            if self.outages.waits_out(name, Cause.SILENT):
+                return await self._ask_through_outages(name, commands, pacing)
+            timeout = ANSWER_SECONDS
         prefetched = self._prefetched.pop((name, commands), None)
         if prefetched is None:
             return await self._ask(self._links[name], commands, timeout, pacing)
@@ -259,17 +262,24 @@ class Fleet:
     async def _ask_through_outages(
         self, name: str, commands: tuple[Command, ...], pacing: Pacing | None
     ) -> list[Reply]:
+        options = drop_detection() if self.outages.waits_out(name, Cause.HUNG_UP) else ()
+
         async def attempt() -> list[Reply]:
-            replies = await self._ask(self._links[name], commands, OUTAGE_SECONDS, pacing)
+            replies = await self._ask(self._links[name], commands, OUTAGE_SECONDS, pacing, options=options)
             raise_if_not_run(name, replies, BUSY)
             return replies
 
-        # The run's limit for the time without progress is as long as this wait, and must not expire first.
-        postponement = asyncio.get_running_loop().call_later(ANSWER_SECONDS, note_progress)
-        try:
+        with outlasting_deadline():
             return await self.outages.outlast(name, attempt)
-        finally:
-            postponement.cancel()
+
+    async def ask_or_withdraw(self, name: str, command: Command) -> Reply:
+        """Like `ask`, but for a command that does harm if it arrives after the caller has given up.
+
+        The kernel then stops resending it. It may still run, if the node or a proxy has already received it.
+        """
+        link = self._links[name]
+        [reply] = await self._ask(link, (command,), ANSWER_SECONDS, pacing=None, options=DISCARD_UNSENT)
+        return reply
 
     async def ask_parallel(
         self, name: str, *commands: Command, timeout: float = ANSWER_SECONDS
@@ -325,8 +335,12 @@ class Fleet:
         pacing: Pacing | None,
         *,
         sent: bool = False,
+        options: Sequence[SocketOption] = (),
     ) -> list[Reply]:
-        """Run commands over one link. `sent` means that the caller has already written the commands."""
+        """Run commands over one link. `sent` means that the caller has already written the commands.
+
+        `options` apply until all replies have arrived. After a failure, the connection is closed with them.
+        """
         name = link.node.name
         recorder = None
         if self._on_exchange is not None:
@@ -350,6 +364,8 @@ class Fleet:
             has_login = Login in map(type, words)
             if has_login:  # the passwords that are filled in are also added to `secrets`
                 commands = tuple(self._fill_in_login(command, secrets) for command in commands)
+            _, writer = connection.streams
+            turn_on(writer, options)
             try:
                 async with timeout_without_pauses(timeout, latest=self._deadline_of(link)) as limit:
 
@@ -367,9 +383,12 @@ class Fleet:
                         sent=sent,
                     )
             except TimeoutError as timed_out:
+                if timed_out.errno:  # the kernel has given up on the connection, before `timeout`
+                    raise
                 raise NodeFailed(explain_timeout(link.node, timeout)) from timed_out
             finally:
                 link.longest_silence = max(link.longest_silence, now() - link.asked_at)
+            turn_off(writer, options)
             link.longest_silence = 0.0
             link.answered = True
             link.fastest_reply = min(link.fastest_reply, now() - link.asked_at)

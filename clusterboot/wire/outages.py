@@ -22,6 +22,8 @@ OUTAGE_SECONDS = 60.0
 _PAUSE_SHARE = 0.1
 _MIN_PAUSE_SECONDS = 0.05
 _MAX_PAUSE_SECONDS = 2.0
+# See `outlasting_deadline`.
+_HEAD_START_SECONDS = 5.0
 
 NO_TROUBLE = Cause(0)
 # A node is silent or runs a script. A cluster is down while one of its primaries is silent.
@@ -96,6 +98,16 @@ class Outages:
     def _may_pass(self, name: str, failed: NodeFailed) -> bool:
         problem = failed.problems[0]
         return self.waits_out(name, problem.cause) and problem.lasting is not Lasting.UNTIL_FIXED
+
+
+@contextmanager
+def outlasting_deadline() -> Iterator[None]:
+    """Let a wait of OUTAGE_SECONDS expire before the run's limit without progress, which is just as long."""
+    postponement = asyncio.get_running_loop().call_later(_HEAD_START_SECONDS, note_progress)
+    try:
+        yield
+    finally:
+        postponement.cancel()
 
 
 def raise_if_not_run(node: str, replies: Iterable[object], *errors: str) -> None:

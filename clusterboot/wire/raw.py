@@ -22,6 +22,7 @@ from clusterboot.errors import NodeFailed, Problem
 from clusterboot.wire.nested import MIN_VALUE_BYTES, Nested, parse_values
 from clusterboot.wire.replies import Rejected, raise_errors
 from clusterboot.wire.reply_limit import FreeMemory, ReplyLimit
+from clusterboot.wire.socket_options import drop_detection, turn_on
 from clusterboot.wire.traffic import Exchange, OnExchange
 
 RawReply: TypeAlias = bytes | int | Rejected | None
@@ -188,6 +189,10 @@ class RawConnection:
     def closed(self) -> bool:
         """Whether the connection has failed, the node has closed it, or something in between has reset it."""
         return self.failure is not None or self._reader.at_eof() or self._reader.exception() is not None
+
+    def notice_drops(self) -> None:
+        """Let the connection fail if its packets are dropped for a while, instead of waiting for minutes."""
+        turn_on(self._writer, drop_detection())
 
     async def ask(
         self,

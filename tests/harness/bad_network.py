@@ -1,4 +1,4 @@
-"""A TCP proxy that stalls, resets connections, and delivers their last requests late."""
+"""A TCP proxy that stalls, resets or drops connections, and delivers their last requests late."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ import threading
 from collections.abc import Callable, Sequence
 from contextlib import closing, suppress
 
+from tests.harness.packet_loss import accept_packets, drop_packets
 from tests.harness.proxy import Proxy
 
 
@@ -19,6 +20,7 @@ class _Pipe:
         self.client = client
         self.server = server
         self.is_cut = False
+        self.is_dropped = False
         self.held = b""
 
 
@@ -28,6 +30,11 @@ def _reset(client: asyncio.StreamWriter) -> None:
             socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0)
         )
     client.transport.abort()
+
+
+def _filter(change: Callable[[socket.socket], None], pipe: _Pipe) -> None:
+    with suppress(OSError):  # the client may have closed it
+        change(pipe.client.get_extra_info("socket"))
 
 
 class BadNetwork(Proxy):
@@ -44,6 +51,7 @@ class BadNetwork(Proxy):
         self._stalled_until = 0.0
         self._refusing_until = 0.0
         self.resets = 0
+        self.drops = 0
 
     def stall(self, seconds: float) -> None:
         """Hold back all data for `seconds`."""
@@ -63,15 +71,39 @@ class BadNetwork(Proxy):
 
         self._in_loop(cut)
 
+    def drop(self) -> None:
+        """Forget all connections, and tell neither end. They first swallow data for a moment."""
+
+        def cut() -> None:
+            for pipe in self._pipes:
+                pipe.is_cut = pipe.is_dropped = True
+                self._loop.call_later(0.1, _filter, drop_packets, pipe)
+            self._cut_pipes += self._pipes
+            self._pipes.clear()
+            self.drops += 1
+
+        self._in_loop(cut)
+
+    def black_out(self, seconds: float) -> None:
+        """Lose the clients' packets on all open connections for `seconds`."""
+
+        def begin() -> None:
+            for pipe in self._pipes:
+                _filter(drop_packets, pipe)
+                self._loop.call_later(seconds, _filter, accept_packets, pipe)
+
+        self._in_loop(begin)
+
     def deliver_late(self) -> None:
-        """Send the servers the requests that reset connections have swallowed, and then close them."""
+        """Send the servers the requests that cut connections have swallowed, and then close their ends."""
 
         def deliver() -> None:
             for pipe in self._cut_pipes:
                 if not pipe.server.is_closing():
                     pipe.server.write(pipe.held)
                     pipe.server.write_eof()
-                _reset(pipe.client)
+                if not pipe.is_dropped:
+                    _reset(pipe.client)
             self._cut_pipes.clear()
 
         self._in_loop(deliver)

@@ -121,9 +121,10 @@ class ScriptedFleet:
         """Do nothing."""
 
     async def ask(
-        self, name: str, *commands: Command, timeout: float = 5.0, pacing: object = None
+        self, name: str, *commands: Command, timeout: float | None = None, pacing: object = None
     ) -> list[Reply]:
         """Answer as `client.Fleet.ask` does: replies, or NodeFailed."""
+        timeout = 5.0 if timeout is None else timeout
         clock = asyncio.get_running_loop().time
         began = clock()
         if name not in self.nodes:

@@ -27,6 +27,7 @@ from clusterboot.wire.client import Fleet
 from clusterboot.wire.connection import Connection, exchange
 from clusterboot.wire.failures import explain_failure, login_problem, wrong_name_problem
 from clusterboot.wire.open_files import raise_nofile_limit
+from clusterboot.wire.outages import STALLS_AND_RESETS
 from clusterboot.wire.replies import FilteredCommand, Login, Rejected, Reply
 from clusterboot.wire.replies import explain_reply as explain_reply
 from tests.harness.servers import Servers
@@ -477,3 +478,13 @@ def test_silence_on_an_old_connection_does_not_show_that_a_node_accepts_connecti
     [problem] = failed.value.problems
     assert problem.message == "a answered earlier, but then did not answer within 0.2 s."
     assert "host" in str(problem.hint)
+
+
+def test_a_callers_timeout_holds_even_while_outages_are_waited_out():
+    async def work(fleet):
+        fleet.outages.depend_on(["a"])
+        with fleet.outages.waiting_out(STALLS_AND_RESETS, lambda problems: None):
+            await fleet.ask("a", PING, timeout=0.05)
+
+    with socket.create_server(("127.0.0.1", 0)) as silent, pytest.raises(NodeFailed, match="did not answer"):
+        use(work, at(silent.getsockname()[1]))

@@ -21,7 +21,6 @@ from clusterboot.wire.replies import Command, Rejected, Reply, as_strings, raise
 
 ASKING: Command = ("ASKING",)
 KEYSPACE: Command = ("INFO", "keyspace")
-_REPLY_SECONDS = 5.0
 # The timeout for canceling a WATCH. It is short, so that a silent node cannot hold up a run that is stopping.
 _UNWATCH_SECONDS = 1.0
 _Item = TypeVar("_Item")
@@ -47,7 +46,7 @@ async def ask_in_db(
     database: int,
     *commands: Command,
     asking: bool = False,
-    timeout: float = _REPLY_SECONDS,
+    timeout: float | None = None,
     pacing: Pacing | None = None,
     tolerated: str = "",
 ) -> list[Reply]:

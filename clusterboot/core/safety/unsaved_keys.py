@@ -92,6 +92,13 @@ def stopped_early_warning(names: Sequence[str]) -> Problem:
     return warning("disk-outdated", message, names[0], hint=hint, commands=lines, kind=Kind.KEYS_AT_RISK)
 
 
+def unchecked_disks_warning(names: Sequence[str]) -> Problem:
+    """Like `stopped_early_warning`, if the run has stopped before it knew which nodes have save points."""
+    problem = stopped_early_warning(names)
+    hint = "save those that have save points (CONFIG GET save), on one node per host at a time:"
+    return problem.with_hint(hint, commands=problem.commands)
+
+
 def restarted_from_dump(before: View, views: Views) -> bool:
     """Return whether a node has restarted without an AOF since `before`, and serves the data it had saved."""
     after = views.get(before.name)

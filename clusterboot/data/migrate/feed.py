@@ -14,6 +14,8 @@ from clusterboot.data.migrate.replication_link import ReplicationLink, WritesMis
 from clusterboot.errors import ClusterbootError, NodeFailed, OutOfTime, node_problem
 from clusterboot.wire.ask import Asker
 from clusterboot.wire.nested import parse_values
+from clusterboot.wire.outages import OUTAGE_SECONDS, outlasting_deadline
+from clusterboot.wire.pauses import timeout_without_pauses
 
 _ACK_SECONDS = 0.25
 # Max bytes of unparsed writes that a feed keeps. They wait on this machine, because they would use the
@@ -54,9 +56,7 @@ class Feed:
             hint = f"raise its repl-backlog-size as --dry-run shows, and {CHECK_SOURCE}"
             self._failure = NodeFailed(node_problem("feed-lost", message, node, hint=hint))
         except NodeFailed:
-            message = f"{node} stopped sending its writes."
-            hint = f"check its log, and {CHECK_SOURCE}"
-            self._failure = NodeFailed(node_problem("feed-lost", message, node, hint=hint))
+            self._failure = _stopped_error(node, suspects="its log")
         self._arrived.set()  # wake up `wait_for`, so that it sees the failure
 
     async def acknowledge(self) -> None:
@@ -69,10 +69,15 @@ class Feed:
             await asyncio.sleep(_ACK_SECONDS)
 
     async def wait_for(self, offset: int) -> None:
-        """Wait until the stream has arrived up to `offset`. Raises if it is lost."""
+        """Wait until the stream has arrived up to `offset`. Raises if it is lost, or stays silent."""
         while self.received < offset and not self._failure:
             self._arrived.clear()
-            await self._arrived.wait()
+            try:
+                with outlasting_deadline():
+                    async with timeout_without_pauses(OUTAGE_SECONDS):
+                        await self._arrived.wait()
+            except TimeoutError:
+                raise _stopped_error(self._link.node, suspects="its log and any firewall or VPN") from None
         if self._failure:
             raise self._failure
 
@@ -104,6 +109,11 @@ class Feed:
             yield list(zip(commands, starts, ends, strict=False))
         unparsed = data[self.parsed - data_start_offset :]
         self._chunks.insert(0, unparsed)  # more chunks may have arrived between two portions
+
+
+def _stopped_error(node: str, suspects: str) -> NodeFailed:
+    hint = f"check {suspects}, and {CHECK_SOURCE}"
+    return NodeFailed.of("feed-lost", f"{node} stopped sending its writes.", node=node, hint=hint)
 
 
 @asynccontextmanager

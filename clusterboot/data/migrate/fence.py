@@ -34,6 +34,7 @@ class Fence:
     def __init__(self, fleet: Asker, nodes: Collection[str] = ()) -> None:
         self._fleet = fleet
         self.nodes = list(nodes)
+        self._unanswered: set[str] = set()  # the nodes to which the fence may still be on its way
 
     async def put_up(self, views: Views) -> None:
         """Fence all nodes. Each view must show the value of FENCE_SETTING from before the fence.
@@ -44,7 +45,10 @@ class Fence:
         async def fence_node(name: str) -> None:
             original = to_int(views[name].config[FENCE_SETTING])
             value = FENCE + original
-            await ask_or_raise(self._fleet, name, ("CONFIG", "SET", FENCE_SETTING, str(value)))
+            self._unanswered.add(name)
+            reply = await self._fleet.ask_or_withdraw(name, ("CONFIG", "SET", FENCE_SETTING, str(value)))
+            self._unanswered.remove(name)
+            raise_errors(name, reply)
 
         # Record all nodes first, because a node may be fenced even if its reply is lost.
         self.nodes = list(views)
@@ -53,7 +57,7 @@ class Fence:
             raise NodeFailed(*problems.values())
 
     async def lift(self) -> list[Problem]:
-        """Set the original value back. Return a problem for each node that may still be fenced."""
+        """Set the original value back. Return a problem for each node on which that has failed."""
 
         async def unfence_node(name: str) -> None:
             [reply] = await ask_or_raise(self._fleet, name, ("CONFIG", "GET", FENCE_SETTING))
@@ -61,6 +65,8 @@ class Fence:
             if value >= FENCE:
                 original = value - FENCE
                 await ask_or_raise(self._fleet, name, ("CONFIG", "SET", FENCE_SETTING, str(original)))
+            elif name in self._unanswered:
+                return  # a proxy may still deliver the fence
             self.nodes.remove(name)  # safe, because `ask_all` iterates over a copy
 
         _, problems = await ask_all(self.nodes, unfence_node)

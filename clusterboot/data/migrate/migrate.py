@@ -12,8 +12,8 @@
     save     all nodes of the target, because users delete the source afterward. Clients can write to the
              target during this save
 
-Until the pause, a primary that is silent, busy or disconnected only delays the run (see `wire/outages` and
-`data/lasting_connection`).
+Until the pause, and again during the last save, a primary that is silent, busy or disconnected only delays
+the run (see `wire/outages` and `data/lasting_connection`).
 
 A run stores no state. Until the fence, the source is only read. After the cutover, only `undo` lifts the
 fence.
@@ -207,8 +207,9 @@ class _Migration:
         self._result = self._result._replace(saving=True)
         # Restart the deadline, because the user's switch command had no time limit.
         session.deadline.note_progress()
-        async with session.running(self._request.source):
-            shards = views.only(serving_nodes(views))
+        shards = views.only(serving_nodes(views))
+        session.fleet.outages.depend_on(shards)  # now the replicas too
+        async with session.running(self._request.source), session.waiting_out(STALLS_AND_RESETS):
             detail = "the cutover is done, so clients can use the target now"
             await save_target(session, shards, detail)
         self._result = self._result._replace(saving=False)

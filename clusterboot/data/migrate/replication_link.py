@@ -43,7 +43,7 @@ class ReplicationLink:
         self._fleet = fleet
         self._primary = primary
         self._client_name = client_name
-        self._connection = LastingConnection(fleet, primary, stack)
+        self._connection = LastingConnection(fleet, primary, stack, is_feed=True)
         self._replication_id = b""
         self._streaming: RawConnection | None = None  # the last connection on which PSYNC has succeeded
 

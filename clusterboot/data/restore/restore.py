@@ -26,7 +26,7 @@ from clusterboot.core.control.grace import on_early_exit
 from clusterboot.core.control.on_disk import Saver, failed_save_refusals
 from clusterboot.core.nodes.known_bugs import store_elements_differently
 from clusterboot.core.nodes.views import Views
-from clusterboot.core.safety.unsaved_keys import stopped_early_warning
+from clusterboot.core.safety.unsaved_keys import stopped_early_warning, unchecked_disks_warning
 from clusterboot.data.counts import count_flushes
 from clusterboot.data.newer_servers import newer_server_warnings
 from clusterboot.data.restore import formats, target_checks
@@ -114,7 +114,13 @@ async def save_target(session: Session, views: Views, detail: str = "") -> None:
     """
     session.deadline.note_progress()  # restart the deadline, which a wait for replicas may have used up
     saver = Saver(session.fleet, session.report, session.warn)
-    disks = await saver.read_disks(views.values())
+    try:
+        disks = await saver.read_disks(views.values())
+    except BaseException:
+        without_aof = [name for name, view in views.items() if view.info.get("aof_enabled") != "1"]
+        if without_aof:
+            session.warn([unchecked_disks_warning(without_aof)])
+        raise
     if not disks:
         return
     session.begin_phase("save", detail or count_of(len(disks), "node"), "saving the keys to disk")

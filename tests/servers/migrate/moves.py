@@ -9,6 +9,7 @@ import shlex
 from contextlib import contextmanager, suppress
 
 from tests.clients.modeled import Application
+from tests.harness.bad_network import BadNetwork
 from tests.harness.cli import launch, run
 from tests.harness.marked import wait_until
 from tests.harness.resp import call
@@ -38,6 +39,27 @@ def as_target(nodes, **keys):
     """Give a standalone server the topology file that a target needs."""
     nodes.path = nodes.file(f"{nodes.ports[0]}.yaml", nodes=[nodes.address], **keys)
     return nodes
+
+
+@contextmanager
+def behind_proxy(nodes, **keys):
+    """Let clusterboot reach the nodes through a bad network. Everybody else connects directly."""
+    tls = nodes.servers.tls
+    ports = [nodes.servers.tls_ports[port] if tls else port for port in nodes.ports]
+    with BadNetwork([f"127.0.0.1:{port}" for port in ports]) as network:
+        entries = []
+        for address, port in zip(network.addresses, nodes.ports, strict=True):
+            announce = {"host": "127.0.0.1", "port": port}
+            entries.append(
+                {"host": "127.0.0.1", "port": int(address.partition(":")[2]), "announce": announce}
+            )
+        if tls:
+            keys["tls"] = {"ca": str(nodes.servers.folder / "ca.pem")}
+        direct = getattr(nodes, "path", None)
+        nodes.path = nodes.folder / f"proxy-{nodes.ports[0]}.yaml"
+        nodes.path.write_text(nodes.servers.topology(nodes=entries, **keys))
+        yield network
+        nodes.path = direct
 
 
 def hint(outcome):

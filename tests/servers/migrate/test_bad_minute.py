@@ -3,29 +3,34 @@
 from __future__ import annotations
 
 import random
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack
+from itertools import count
 from threading import Thread
 
 import pytest
 
-from tests.harness.bad_network import BadNetwork
+from clusterboot.wire.socket_options import DROP_SECONDS
 from tests.harness.cli import launch, run
 from tests.harness.marked import wait_until
+from tests.harness.packet_loss import CAN_DROP, needs_packet_loss
 from tests.harness.resp import Connection, call
 from tests.harness.threads import repeating
 from tests.servers.acl_users import SECRET
 from tests.servers.backups import LIBRARY
 from tests.servers.backups import cluster as cluster
 from tests.servers.migrate.moves import (
+    FENCE,
     Move,
     answer,
     as_target,
+    behind_proxy,
     calls,
     confirm,
     documented_rules,
     hint,
     log_in,
     printed,
+    quorums,
     server,
     stopped,
 )
@@ -34,27 +39,9 @@ from tests.servers.pool import finish, read_until
 BIG_BACKLOG = ("--repl-backlog-size", "200mb")
 # Longer than every limit for a single reply outside these commands.
 SILENCE = 7
-
-
-@contextmanager
-def behind_proxy(nodes, **keys):
-    """Let clusterboot reach the nodes through a bad network. Everybody else connects directly."""
-    tls = nodes.servers.tls
-    ports = [nodes.servers.tls_ports[port] if tls else port for port in nodes.ports]
-    with BadNetwork([f"127.0.0.1:{port}" for port in ports]) as network:
-        entries = []
-        for address, port in zip(network.addresses, nodes.ports, strict=True):
-            announce = {"host": "127.0.0.1", "port": port}
-            entries.append(
-                {"host": "127.0.0.1", "port": int(address.partition(":")[2]), "announce": announce}
-            )
-        if tls:
-            keys["tls"] = {"ca": str(nodes.servers.folder / "ca.pem")}
-        direct = getattr(nodes, "path", None)
-        nodes.path = nodes.folder / f"proxy-{nodes.ports[0]}.yaml"
-        nodes.path.write_text(nodes.servers.topology(nodes=entries, **keys))
-        yield network
-        nodes.path = direct
+# Outside the soak, clusterboot gives up on a dropped connection this soon.
+DROP = 4
+QUICK_DROPS = {"wire.socket_options.DROP_SECONDS": DROP}
 
 
 def keep_busy(nodes, seconds):
@@ -88,13 +75,15 @@ KINDS = [
     ("redis810",) * 2,
 ]
 SEEDS = [
-    *((seed, SILENCE) for seed in range(3)),
-    *(pytest.param(seed, 20, marks=pytest.mark.soak) for seed in range(100, 130)),
+    *((seed, SILENCE, DROP) for seed in range(3)),
+    *(pytest.param(seed, 20, DROP_SECONDS, marks=pytest.mark.soak) for seed in range(100, 130)),
 ]
 
 
-@pytest.mark.parametrize(("seed", "max_stall"), SEEDS)
-def test_through_random_trouble_no_write_is_lost_doubled_or_brought_back(cluster, seed, max_stall):
+@pytest.mark.parametrize(("seed", "max_stall", "drop_seconds"), SEEDS)
+def test_through_random_trouble_no_write_is_lost_doubled_or_brought_back(
+    cluster, seed, max_stall, drop_seconds
+):
     chance = random.Random(seed)
     old, new = KINDS[seed % len(KINDS)]
     is_cluster = seed % 3 == 0
@@ -106,13 +95,22 @@ def test_through_random_trouble_no_write_is_lost_doubled_or_brought_back(cluster
     application = move.application(keys=20_000, big=10_000, seed=seed)
     with ExitStack() as stack:
         networks = [stack.enter_context(behind_proxy(side)) for side in (source, target)]
+        to_target = networks[1]
         lasts = 0.0
+        troubles = count()
+        first_drop = chance.randrange(4)
 
         def trouble():
             nonlocal lasts
-            lasts = make_trouble(chance, networks, max_stall)
+            if CAN_DROP and (next(troubles) == first_drop or chance.random() < 0.05):
+                to_target.drop()
+                # Often, nothing else ends the silence before clusterboot has to notice it.
+                lasts = chance.choice((1, drop_seconds))
+            else:
+                lasts = make_trouble(chance, networks, max_stall)
 
-        with application, move.started() as process:
+        limits = {"wire.socket_options.DROP_SECONDS": drop_seconds}
+        with application, move.started(limits=limits) as process:
             read_until(process, process.stderr, "check:")
             with repeating(trouble, lambda: lasts + chance.uniform(0.3, 1.2)):
                 read_until(process, process.stderr, "--undo", seconds=600)
@@ -120,8 +118,12 @@ def test_through_random_trouble_no_write_is_lost_doubled_or_brought_back(cluster
                 wait_until(
                     lambda: sum(network.resets for network in networks) > resets + 2, "it has followed", 300
                 )
+                wait_until(lambda: to_target.drops or not CAN_DROP, "connections were dropped", 300)
             networks[0].reset(1)  # the run has to notice these on its way to the pause
-            networks[1].reset(1)
+            if CAN_DROP and seed % 2:
+                to_target.drop()
+            else:
+                to_target.reset(1)
             outcome = confirm(process)
             assert outcome.exit == 0, outcome
             wait_until(lambda: application.on_target > 50, "the clients have switched")
@@ -189,6 +191,70 @@ def test_a_request_that_arrives_late_does_not_overwrite_a_newer_value(cluster):
     assert network.resets == 2
     assert target.ok(0, "GET", "order") == "new"
     assert target.ok(0, "KEYS", "*") == ["order"]
+
+
+@needs_packet_loss
+def test_a_dropped_connection_is_replaced_and_its_request_never_runs(cluster):
+    move = Move(server(cluster), cluster(1).form())
+    source, target = move.source, move.target
+    with behind_proxy(target) as network, move.ready(limits=QUICK_DROPS) as process:
+        network.before(b"outdated", network.drop)
+        source.ok(0, "SET", "order", "outdated")
+        wait_until(lambda: target.ok(0, "GET", "order"), "the key is sent again")
+        source.ok(0, "SET", "order", "new")
+        assert confirm(process).exit == 0
+        network.deliver_late()
+        wait_until(lambda: target.info(0, "clients")["connected_clients"] == "1", "the requests have run")
+    assert (network.drops, target.ok(0, "GET", "order")) == (1, "new")
+
+
+@needs_packet_loss
+@pytest.mark.parametrize("denied", ["-client|id", "-client|kill"])
+def test_connections_that_could_not_be_replaced_survive_a_blackout(cluster, denied):
+    move = Move(server(cluster), cluster(1).form())
+    source, target = move.source, move.target
+    target.ok(0, "ACL", "SETUSER", "default", denied)
+    with (
+        behind_proxy(source) as to_source,
+        behind_proxy(target) as to_target,
+        move.ready(limits=QUICK_DROPS) as process,
+    ):
+        source.ok(0, "SET", "order", 1)
+        wait_until(lambda: target.ok(0, "GET", "order"), "the writing connection is open")
+        to_target.black_out(DROP + 2)
+        to_source.after(b"DUMP", lambda: to_source.black_out(DROP + 2))
+        source.ok(0, "SET", "order", 2)
+        wait_until(lambda: target.ok(0, "GET", "order") == "2", "the blackout is over")
+        assert confirm(process).exit == 0
+    assert source.info(0, "stats")["sync_partial_ok"] == "0", "the feed has stayed open"
+
+
+@needs_packet_loss
+def test_a_dropped_feed_ends_the_run_and_is_named(cluster):
+    move = Move(server(cluster), cluster(1).form())
+    limits = QUICK_DROPS | {"migrate.feed.OUTAGE_SECONDS": 1}
+    with behind_proxy(move.source) as network, move.ready(limits=limits) as process:
+        network.drop()
+        move.source.ok(0, "SET", "order", 1)
+        outcome = stopped(process)
+    assert (outcome.exit, outcome.codes()) == (5, ["feed-lost"])
+    assert "firewall" in hint(outcome)
+    move.assert_source_serves(outcome)
+
+
+@needs_packet_loss
+def test_a_fence_without_a_reply_may_still_arrive_and_the_hint_lifts_it(cluster):
+    move = Move(server(cluster), cluster(1).form())
+    source = move.source
+    with behind_proxy(source) as network:
+        network.before(b"%d" % FENCE, network.drop)
+        outcome = move.run(exit=5)
+        assert (outcome.json()["fenced"], quorums(source)) == (True, [0])
+        assert "may be fenced" in hint(outcome)
+        network.deliver_late()
+        wait_until(lambda: quorums(source) == [FENCE], "the fence arrives")
+        run(*printed(hint(outcome), "migrate"))
+    assert source.ok(0, "SET", "order", 1) == "OK"
 
 
 def test_a_replay_whose_reply_is_lost_is_not_doubled(cluster):

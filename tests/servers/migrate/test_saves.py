@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tests.harness.cli import launch, run
 from tests.harness.servers import RDB
 from tests.servers.backups import cluster as cluster
 from tests.servers.disks import bgsaves, break_disk, is_saving, keys_after_crash, repair_disk, slow_down
-from tests.servers.migrate.moves import Move, answer, server
+from tests.servers.migrate.moves import Move, answer, behind_proxy, confirm, server
 from tests.servers.pool import finish, problems, read_until
 
 KEYS = 40
@@ -76,3 +78,34 @@ def test_a_save_that_fails_after_the_switch_does_not_send_the_user_back(cluster)
     assert (outcome.exit, error["code"], outcome.json()["fenced"]) == (5, "save-failed", True)
     assert "keep the source" in error["hint"]
     assert "--undo" not in error["hint"]
+
+
+# The last save first reads the nodes' settings.
+READING_DISKS = b"aof-use-rdb-preamble"
+
+
+def test_the_last_save_survives_resets(cluster):
+    move = Move(source_with_keys(cluster), cluster(2, *RDB).form(replicas=1))
+    with behind_proxy(move.target) as network, move.ready() as process:
+        network.before(READING_DISKS, lambda: network.reset(0.5))
+        network.after(b"BGSAVE", network.reset)
+        move.source.ok(0, "SET", "last", "write")
+        outcome = confirm(process)
+    assert (outcome.exit, network.resets) == (0, 2), outcome
+    assert keys_after_crash(move.target) == [KEYS + 1, KEYS + 1]
+
+
+@pytest.mark.parametrize("request_cut_off", [READING_DISKS, b"BGSAVE"])
+def test_a_last_save_that_is_cut_off_shows_the_commands_that_complete_it(cluster, request_cut_off):
+    move = Move(source_with_keys(cluster), cluster(1, *RDB).form())
+    target = move.target
+    with behind_proxy(target) as network, move.ready(limits={"wire.outages.OUTAGE_SECONDS": 1}) as process:
+        network.before(request_cut_off, lambda: network.reset(60))
+        move.source.ok(0, "SET", "last", "write")
+        outcome = confirm(process)
+        assert (outcome.exit, outcome.json()["fenced"]) == (5, True)
+        [warning] = problems(outcome, "warnings", "disk-outdated")
+        network.reset()  # this ends the refusals
+        target.obey(target.path, warning)
+    target.until(lambda: bgsaves(target) == [2] and not is_saving(target, 0), "it has saved")
+    assert keys_after_crash(target) == [KEYS + 1]
