@@ -40,7 +40,8 @@ def lost_aof_warnings(topology: Topology, forecast: Forecast, views: Views) -> I
     lacking = [name for name in after if name not in with_aof and name not in named_elsewhere]
     if not lacking:
         return
-    message = f"after this run, {count_of(len(after) - new_count, 'primary', 'primaries')} of {len(after)} "
+    primaries = count_of(len(after), "primary", "primaries")
+    message = f"after this run, {len(after) - new_count} of {primaries} "
     message += f"will have no AOF, so a power cut loses more writes: {join_few(lacking)}."
     hint = f"set 'appendonly yes' on these nodes, {THEN_IN_FILES}"
     yield warning("aof-given-up", message, lacking[0], hint=hint).with_remarks(PERSISTENCE_CAUTION)
