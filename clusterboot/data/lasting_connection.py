@@ -15,17 +15,21 @@ The silence may also be a frozen server or a short blackout, which the old conne
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
-from contextlib import AsyncExitStack
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager
+from math import inf
 from typing import TypeVar
 
 from clusterboot.base.causes import Cause
 from clusterboot.core.nodes.parsing import parse_fields
 from clusterboot.core.nodes.views import View
 from clusterboot.errors import Lasting, NodeFailed, Problem, node_problem
+from clusterboot.wire import socket_options
 from clusterboot.wire.ask import Asker
+from clusterboot.wire.failures import no_reply_problem
 from clusterboot.wire.nested import Nested
 from clusterboot.wire.outages import BUSY, CLUSTER_DOWN, raise_if_not_run
+from clusterboot.wire.pauses import timeout_without_pauses
 from clusterboot.wire.raw import OnBigReply, RawConnection, RawReply, any_rejected, encode_command
 from clusterboot.wire.replies import Rejected, acl_remedy, raise_errors
 from clusterboot.wire.reply_limit import FreeMemory
@@ -137,20 +141,35 @@ class LastingConnection:
             return old
         await self._opened.aclose()
         new = await self._opened.enter_async_context(self._fleet.raw(self.node))
-        client_id = await self._identify(new)
-        if old and old.failure and self._writes:
-            await self._kill_old(new, old.failure)
-        if await self._is_replaceable(new, client_id):
-            new.notice_drops()
-        await new.select(self._database)
+        async with self._opening_limit():
+            client_id = await self._identify(new)
+            if old and old.failure and self._writes:
+                await self._kill_old(new, old.failure)
+            if await self._is_replaceable(new, client_id):
+                new.notice_drops()
+            await new.select(self._database)
         self._connection = new
         self._client_id = client_id
         return new
 
+    @property
+    def _reconnects(self) -> bool:
+        return self._fleet.outages.waits_out(self.node, Cause.HUNG_UP)
+
+    @asynccontextmanager
+    async def _opening_limit(self) -> AsyncIterator[None]:
+        """Give up on a new connection that stays silent. It has carried no request, so nothing is lost."""
+        seconds = socket_options.DROP_SECONDS if self._reconnects else inf
+        try:
+            async with timeout_without_pauses(seconds):
+                yield
+        except TimeoutError:
+            raise NodeFailed(no_reply_problem(self._fleet.node(self.node), seconds)) from None
+
     async def _identify(self, new: RawConnection) -> RawReply:
         """Check who answers on a new connection. Return its client ID, if that may be needed."""
         commands = [_INFO_SERVER, RAW_INFO_REPLICATION]
-        if self._writes and self._fleet.outages.waits_out(self.node, Cause.HUNG_UP):
+        if self._writes and self._reconnects:
             commands.append(_CLIENT_ID)
         replies = await new.ask("INFO", b"".join(commands), len(commands))
         self._raise_if_not_run(replies)
@@ -165,7 +184,7 @@ class LastingConnection:
 
     async def _is_replaceable(self, connection: RawConnection, client_id: RawReply) -> bool:
         """Return whether the run is sure to survive the loss of this connection."""
-        if not self._fleet.outages.waits_out(self.node, Cause.HUNG_UP):
+        if not self._reconnects:
             return False
         if self._is_feed:  # the primary keeps all missed writes for an open feed, but few for a new one
             return False

@@ -209,6 +209,17 @@ def test_a_dropped_connection_is_replaced_and_its_request_never_runs(cluster):
 
 
 @needs_packet_loss
+def test_a_connection_that_is_dropped_while_it_opens_is_replaced(cluster):
+    move = Move(server(cluster), cluster(1).form())
+    move.source.ok(0, "SET", "order", 1)
+    with behind_proxy(move.target) as network:
+        network.before(b"CLIENT\r\n$2\r\nID", network.drop)
+        with move.ready(limits=QUICK_DROPS) as process:
+            assert confirm(process).exit == 0
+    assert (network.drops, move.target.ok(0, "GET", "order")) == (1, "1")
+
+
+@needs_packet_loss
 @pytest.mark.parametrize("denied", ["-client|id", "-client|kill"])
 def test_connections_that_could_not_be_replaced_survive_a_blackout(cluster, denied):
     move = Move(server(cluster), cluster(1).form())
