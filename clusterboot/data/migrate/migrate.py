@@ -210,8 +210,7 @@ class _Migration:
         shards = views.only(serving_nodes(views))
         session.fleet.outages.depend_on(shards)  # now the replicas too
         async with session.running(self._request.source), session.waiting_out(STALLS_AND_RESETS):
-            detail = "the cutover is done, so clients can use the target now"
-            await save_target(session, shards, detail)
+            await save_target(session, shards, news="the cutover is done, so clients can use the target now")
         self._result = self._result._replace(saving=False)
 
     async def _look(self) -> tuple[Side, Side]:

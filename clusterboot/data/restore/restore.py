@@ -18,6 +18,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack
+from functools import partial
 from typing import NamedTuple
 
 from clusterboot.base.wording import count_of
@@ -107,12 +108,15 @@ async def restore(session: Session, request: RestoreRequest) -> RestoreResult:
     return job.result
 
 
-async def save_target(session: Session, views: Views, detail: str = "") -> None:
+async def save_target(session: Session, views: Views, news: str = "") -> None:
     """Return once these nodes have their keys on disk. `views` must include each replica's primary.
 
-    `detail` is shown in place of the number of nodes. Raises NodeFailed.
+    `news` is shown at once, in place of the number of nodes that have to save. Raises NodeFailed.
     """
     session.deadline.note_progress()  # restart the deadline, which a wait for replicas may have used up
+    begin_phase = partial(session.begin_phase, "save", activity="saving the keys to disk")
+    if news:  # reading the settings may take a minute, if a node is cut off
+        begin_phase(news)
     saver = Saver(session.fleet, session.report, session.warn)
     try:
         disks = await saver.read_disks(views.values())
@@ -123,7 +127,8 @@ async def save_target(session: Session, views: Views, detail: str = "") -> None:
         raise
     if not disks:
         return
-    session.begin_phase("save", detail or count_of(len(disks), "node"), "saving the keys to disk")
+    if not news:
+        begin_phase(count_of(len(disks), "node"))
     try:
         await saver.save(disks, views)
     except BaseException:

@@ -104,6 +104,7 @@ def test_a_last_save_that_is_cut_off_shows_the_commands_that_complete_it(cluster
         move.source.ok(0, "SET", "last", "write")
         outcome = confirm(process)
         assert (outcome.exit, outcome.json()["fenced"]) == (5, True)
+        assert outcome.err.index("the cutover is done") < outcome.err.index("waiting for 127.0.0.1")
         [warning] = problems(outcome, "warnings", "disk-outdated")
         network.reset()  # this ends the refusals
         target.obey(target.path, warning)
