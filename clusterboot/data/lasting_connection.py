@@ -15,6 +15,7 @@ The silence may also be a frozen server or a short blackout, which the old conne
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from math import inf
@@ -70,6 +71,7 @@ class LastingConnection:
         self._is_feed = is_feed
         self._connection: RawConnection | None = None
         self._client_id: RawReply = None  # the node's reply to CLIENT ID on that connection
+        self._trial_kill: RawReply = None  # see `_try_kill`
         self._opened = AsyncExitStack()
         stack.push_async_callback(self._opened.aclose)
 
@@ -77,7 +79,14 @@ class LastingConnection:
         """Run a request that is harmless to repeat, such as a read or RESTORE."""
 
         async def attempt() -> T:
-            return await request(await self._connect())
+            connection = await self._connect()
+            try:
+                return await request(connection)
+            except asyncio.CancelledError:
+                if isinstance(self._trial_kill, Rejected) and self._trial_kill.denied:
+                    problem = _kill_denied_problem(self.node, self._trial_kill.user)
+                    self._fleet.outages.unanswered[self.node] = problem
+                raise
 
         return await self._fleet.outages.outlast(self.node, attempt)
 
@@ -145,7 +154,8 @@ class LastingConnection:
             client_id = await self._identify(new)
             if old and old.failure and self._writes:
                 await self._kill_old(new, old.failure)
-            if await self._is_replaceable(new, client_id):
+            self._trial_kill = await self._try_kill(new, client_id)
+            if self._is_replaceable:
                 new.notice_drops()
             await new.select(self._database)
         self._connection = new
@@ -182,19 +192,22 @@ class LastingConnection:
             raise NodeFailed.of("primary-changed", f"{self.node} failed over during the run.", node=self.node)
         return client_id[0] if client_id else None
 
-    async def _is_replaceable(self, connection: RawConnection, client_id: RawReply) -> bool:
-        """Return whether the run is sure to survive the loss of this connection."""
+    async def _try_kill(self, new: RawConnection, client_id: RawReply) -> RawReply:
+        """Return a number if the connection could be killed later, or the rejection that says why not."""
+        if not isinstance(client_id, int):
+            return client_id
+        [reply] = await new.ask("CLIENT KILL", _KILL_NOBODY, count=1)
+        self._raise_if_not_run([reply])
+        return reply
+
+    @property
+    def _is_replaceable(self) -> bool:
+        """Whether the run is sure to survive the loss of this connection."""
         if not self._reconnects:
             return False
         if self._is_feed:  # the primary keeps all missed writes for an open feed, but few for a new one
             return False
-        if not self._writes:
-            return True
-        if not isinstance(client_id, int):
-            return False
-        [reply] = await connection.ask("CLIENT KILL", _KILL_NOBODY, count=1)
-        self._raise_if_not_run([reply])
-        return isinstance(reply, int)
+        return not self._writes or isinstance(self._trial_kill, int)
 
     async def _kill_old(self, new: RawConnection, failure: Problem) -> None:
         """Close the node's end of the connection that had this `failure`. Raises NodeFailed if it cannot."""

@@ -106,6 +106,10 @@ class Session:
             reason = f"not finished within {limit}" if self.deadline.bounded else f"no progress for {limit}"
             asked = (self, *others) if has_own_nodes else others
             away_by_session = await asyncio.gather(*(session.away_problems() for session in asked))
+            unanswered = self.fleet.outages.unanswered
+            if unanswered and not self.deadline.bounded and not any(away_by_session):
+                # Nothing has moved for long, yet all nodes answer. So only those connections are dead.
+                raise NodeFailed(*unanswered.values()) from None
             message = f"{reason}: stopped while {self.waiting or self.activity}."
             hint = "use --timeout to set a longer limit for the whole run"
             problems = [not_ready("out-of-time", message, hint=hint)]

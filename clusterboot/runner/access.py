@@ -28,6 +28,8 @@ T = TypeVar("T")
 _HELPER_GRACE_SECONDS = 10.0
 # Seconds allowed for connecting if clusterboot's startup used up all the time.
 _MIN_CONNECT_SECONDS = 0.25
+# The time limit without --timeout, except for big clusters.
+_DEFAULT_SECONDS = 60.0
 # Connections time out a little earlier than the run. The margin is `_MARGIN_SHARE` of the run's time, but no
 # more than `_MAX_MARGIN_SECONDS`.
 _MARGIN_SHARE = 0.1
@@ -45,7 +47,7 @@ class TimeLimits(NamedTuple):
         if self.timeout is not None:
             return self.timeout
         one_second_per_node = len(topology.all_nodes)
-        return max(60.0, one_second_per_node) + self.wait
+        return max(_DEFAULT_SECONDS, one_second_per_node) + self.wait
 
 
 class Access(NamedTuple):

@@ -41,9 +41,14 @@ OnWaiting = Callable[[Mapping[str, Problem]], None]
 
 
 class Outages:
-    """Decides which failures of a fleet's requests are waited out."""
+    """Decides which failures of a fleet's requests are waited out.
+
+    `unanswered` has the nodes on which the run's end interrupted a request that could not have been repeated,
+    each with the problem to report if its connection was dropped.
+    """
 
     def __init__(self) -> None:
+        self.unanswered: dict[str, Problem] = {}
         self._needed_nodes: set[str] = set()
         self._causes = NO_TROUBLE
         self._on_waiting: OnWaiting = lambda problems: None

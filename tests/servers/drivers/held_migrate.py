@@ -1,7 +1,7 @@
 """Runs clusterboot as if stdin were a terminal, so that a test decides when `migrate` cuts over.
 
 With HOLD=before or HOLD=after, it also waits for a line just before or after the fence, and blocks like a
-suspended process. LIMITS is a JSON object with new values for constants in `data` or `wire`.
+suspended process. LIMITS is a JSON object with new values for constants in `data`, `runner` or `wire`.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ async def _held_put_up(fence, views):
 def run():
     for path, value in json.loads(os.environ.get("LIMITS", "{}")).items():
         module_name, _, name = path.rpartition(".")
-        package = "clusterboot" if module_name.startswith("wire.") else "clusterboot.data"
+        package = "clusterboot" if module_name.startswith(("runner.", "wire.")) else "clusterboot.data"
         module = import_module(f"{package}.{module_name}")
         assert hasattr(module, name), path
         setattr(module, name, value)

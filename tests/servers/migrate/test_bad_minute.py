@@ -241,6 +241,26 @@ def test_connections_that_could_not_be_replaced_survive_a_blackout(cluster, deni
 
 
 @needs_packet_loss
+def test_a_dropped_connection_that_cannot_be_replaced_is_named_and_the_hint_helps(cluster):
+    move = Move(server(cluster), cluster(1).form())
+    source, target = move.source, move.target
+    target.ok(0, "ACL", "SETUSER", "default", "-client|kill")
+    source.ok(0, "SET", "order", "first")
+    with behind_proxy(target) as network:
+        network.before(b"first", network.drop)
+        with move.started(limits=QUICK_DROPS | {"runner.access._DEFAULT_SECONDS": 2 * DROP}) as process:
+            outcome = finish(process)
+        assert outcome.named() == [("connection-lost", network.addresses[0], None)], outcome
+        move.assert_source_serves(outcome)
+        [grant] = [line for line in hint(outcome).splitlines() if "ACL SETUSER" in line]
+        target.ok(0, *grant.replace("'", "").replace('"', "").split())
+        network.before(b"first", network.drop)
+        with move.ready(limits=QUICK_DROPS) as process:
+            assert confirm(process).exit == 0
+    assert (network.drops, target.ok(0, "GET", "order")) == (2, "first")
+
+
+@needs_packet_loss
 def test_a_dropped_feed_ends_the_run_and_is_named(cluster):
     move = Move(server(cluster), cluster(1).form())
     limits = QUICK_DROPS | {"migrate.feed.OUTAGE_SECONDS": 1}
