@@ -8,7 +8,8 @@ from __future__ import annotations
 import asyncio
 import random
 import re
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Iterator
+from contextlib import contextmanager
 from dataclasses import replace
 from typing import cast
 
@@ -234,6 +235,19 @@ def _copied(nodes: Nodes, moving: MoveSlots, node_timeout: int) -> list[Problem]
     return with_views(nodes.addresses, move)
 
 
+@contextmanager
+def _late_replies_to_writes(nodes: Nodes, index: int) -> Iterator[None]:
+    """Within the block, a node runs each write at once, but replies only after half a second."""
+    nodes.ok(index, "CONFIG", "SET", "appendonly", "yes")
+    try:
+        nodes.until(lambda: nodes.info(index, "persistence")["aof_rewrite_in_progress"] == "0", "an AOF")
+        nodes.ok(index, "DEBUG", "AOF-FLUSH-SLEEP", 500_000)
+        yield
+    finally:
+        nodes.ok(index, "DEBUG", "AOF-FLUSH-SLEEP", 0)
+        nodes.ok(index, "CONFIG", "SET", "appendonly", "no")
+
+
 @on("redis70")
 def test_a_set_with_many_small_members_moves_as_the_hint_says(trio: Nodes) -> None:
     """The target adds members one by one, which blocks both ends longer than a single value of that size."""
@@ -252,7 +266,8 @@ def test_a_set_with_many_small_members_moves_as_the_hint_says(trio: Nodes) -> No
     assert marks(trio, range(3)) == 0
     # If the set grows after the check, MIGRATE fails. It is not retried, not even by the next run.
     for _ in range(2):
-        [repeated] = _copied(trio, moving, 600)
+        with _late_replies_to_writes(trio, 2):  # a fast machine would restore the set in time
+            [repeated] = _copied(trio, moving, 600)
         assert (repeated.code, repeated.node) == (problem.code, problem.node)
         assert (trio.ok(0, "SCARD", key), trio.ok(2, "DBSIZE"), marks(trio, range(3))) == (members, 0, 2)
         assert len(trio.sent("MIGRATE")) == 1
