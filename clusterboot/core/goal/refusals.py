@@ -22,6 +22,7 @@ from clusterboot.core.goal.primaries import (
 from clusterboot.core.goal.situation import Situation
 from clusterboot.core.nodes.views import to_int
 from clusterboot.core.plan.contents import no_stats_refusal, stats_on_value
+from clusterboot.core.plan.named_shards import with_fresh_shard_roles
 from clusterboot.core.plan.placement import declared_primaries
 from clusterboot.core.plan.steps import connected_groups
 from clusterboot.core.safety.fence import fenced_problem, is_fenced
@@ -282,21 +283,26 @@ def _lacking_replicas(situation: Situation) -> dict[str, int]:
 def _edits_for_fewer_shards(situation: Situation, lacking: Collection[str]) -> Iterator[tuple[str, Topology]]:
     """Yield valid edits that turn primaries into replicas, each with the edited topology."""
     written = situation.as_written
-    staying = situation.topology.without_leaving
-    shard_count = len(staying.nodes) // (1 + written.replicas)
+    shard_count = len(written.without_leaving.nodes) // (1 + written.replicas)
     if shard_count < MIN_PRIMARIES:
         return
-    primaries = primaries_value(staying, shard_count)
-    yield f"set 'primaries: {primaries}' in the topology", written._replace(primaries=primaries)
-    # That is not enough if the topology pins too many primaries. A pin by `role` alone is easy to change.
+
+    def with_fewer_shards(topology: Topology) -> Topology:
+        # The loader counts each named shard as a primary of its own, whoever leads it now.
+        staying = with_fresh_shard_roles(topology.without_leaving, situation.formats)
+        return topology._replace(primaries=primaries_value(staying, shard_count))
+
+    edited = with_fewer_shards(written)
+    yield f"set 'primaries: {edited.primaries}' in the topology", edited
+    # That is not enough if the topology pins too many primaries. A pin by `role` alone is easy to remove.
     followed = {node.replica_of for node in written.nodes}
-    for node in written.nodes:
-        if node.name in lacking and node.slots is None and node.name not in followed:
-            nodes = tuple(
-                other._replace(role="replica") if other is node else other for other in written.nodes
-            )
-            yield f"give {node.name} 'role: replica' in the topology", written._replace(nodes=nodes)
-            return
+    pinned = [node for node in written.nodes if node.role == "primary" and node.slots is None]
+    names = [node.name for node in pinned if node.name in lacking and node.name not in followed]
+    if names:
+        nodes = tuple(node._replace(role=None) if node.name in names else node for node in written.nodes)
+        edited = with_fewer_shards(written._replace(nodes=nodes))
+        unpin = f"remove 'role' from {join_words(names)}"
+        yield f"set 'primaries: {edited.primaries}' in the topology and {unpin}", edited
 
 
 def _writes_would_stop(situation: Situation) -> Iterator[Problem]:

@@ -171,7 +171,7 @@ def test_half_of_the_primaries_or_needed_replicas_must_not_leave() -> None:
     stay = [name for name in world.servers if name != "p1-1"]
     refusals = assess(world, file(world, stay, leave="p1-1", p1=P, p2=P, p3=P, p4=P))[0].refusals
     assert shown(refusals) == REFUSALS["a primary could replace the replica that leaves"]
-    live(world, file(world, stay, leave="p1-1", p1=R, p2=P, p3=P, p4=P))
+    live(world, file(world, stay, leave="p1-1", p2=P, p3=P, p4=P)._replace(primaries=3))
     assert sorted(owners(world)) == ["p2", "p3", "p4"]
 
 
