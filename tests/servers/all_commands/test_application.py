@@ -263,7 +263,7 @@ def test_a_node_that_has_moved_still_gives_out_its_former_address(scene):
     [problem] = warnings("address-unusable")
     assert "10.213.0.3" in hosts_for_clients(scene.nodes)
     paste(problem)
-    assert hosts_for_clients(scene.nodes) == {*hosts.ips}
+    scene.nodes.until(lambda: hosts_for_clients(scene.nodes) == {*hosts.ips}, "the MEET has arrived")
 
 
 @pytest.mark.about("forming")
