@@ -288,7 +288,7 @@ def _edits_for_fewer_shards(situation: Situation, lacking: Collection[str]) -> I
         return
 
     def with_fewer_shards(topology: Topology) -> Topology:
-        # The loader counts each named shard as a primary of its own, whoever leads it now.
+        # The loader counts each named shard as a primary of its own, even if another node leads it now.
         staying = with_fresh_shard_roles(topology.without_leaving, situation.formats)
         return topology._replace(primaries=primaries_value(staying, shard_count))
 
