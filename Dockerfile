@@ -7,7 +7,7 @@
 FROM mambaorg/micromamba:2 AS valkey
 USER 0
 # This build has TLS, and brings its own openssl. Alpine's package has TLS only as a separate module.
-RUN micromamba create --yes --quiet --prefix /opt/valkey --override-channels --channel conda-forge valkey-server=9
+RUN micromamba create --yes --quiet --prefix /opt/valkey --override-channels --channel conda-forge valkey-server=9.1
 
 # Debian, because that Valkey needs glibc.
 FROM python:3.13-slim AS cluster

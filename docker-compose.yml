@@ -1,7 +1,7 @@
 # Runs six nodes on this machine. clusterboot joins them into a cluster and exits with the status of 'up':
 #
 #   docker compose run --rm --build clusterboot          (0: the cluster is Ready)
-#   IMAGE=valkey/valkey:9 docker compose run --rm --build clusterboot
+#   IMAGE=valkey/valkey:9.1 docker compose run --rm --build clusterboot
 #   docker compose down --volumes
 #
 # After the machine or Docker restarts, rerun the first command to start any missing nodes.
@@ -12,7 +12,7 @@
 name: clusterboot
 
 x-node: &node
-  image: ${IMAGE:-redis:8}
+  image: ${IMAGE:-redis:8.10}
   # Redis 8.12 and later needs this setting to start a cluster node; other servers lack it (docs/servers.md).
   entrypoint:
     - sh
@@ -29,7 +29,7 @@ x-node: &node
 
 services:
   network:
-    image: ${IMAGE:-redis:8}
+    image: ${IMAGE:-redis:8.10}
     entrypoint: [tail, -f, /dev/null]
     init: true
     restart: unless-stopped

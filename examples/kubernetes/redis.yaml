@@ -26,7 +26,7 @@ spec:
           labelSelector: {matchLabels: {app: redis}}
       containers:
         - name: redis
-          image: redis:8              # or valkey/valkey:9
+          image: redis:8.10           # or valkey/valkey:9.1
           # Redis 8.12 and later needs this setting to start a cluster node; other servers lack it. The
           # NetworkPolicy below protects the cluster bus. Kubernetes reads $$ as $.
           command:

@@ -84,7 +84,7 @@ def test_the_image_needs_neither_root_nor_a_writable_folder(
 
 
 # Only one restart per server image, because each run takes seconds.
-@pytest.mark.parametrize(("image", "restarted"), [("redis:8", NODES[:1]), ("valkey/valkey:9", NODES)])
+@pytest.mark.parametrize(("image", "restarted"), [("redis:8.10", NODES[:1]), ("valkey/valkey:9.1", NODES)])
 def test_compose_starts_restarts_and_removes_a_cluster(
     image: str, restarted: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:

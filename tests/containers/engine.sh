@@ -91,7 +91,7 @@ alone() { unshare --net sh -c 'ip link set lo up && exec "$@"' sh "$@"; }
 mkdir /run/empty
 alone podman run --rm --publish 127.0.0.1:7001:7001 --rootfs /run/empty true || untested "podman does not work here."
 
-if timeout 10 podman manifest inspect redis:8 >/dev/null 2>&1 && podman pull --quiet redis:8 valkey/valkey:9; then
+if timeout 10 podman manifest inspect redis:8.10 >/dev/null 2>&1 && podman pull --quiet redis:8.10 valkey/valkey:9.1; then
     sed -i '/^volumes/d' /run/containers.conf
     # Again from the cache later, where no other machine can be reached.
     podman build --quiet .
@@ -109,8 +109,9 @@ WORKDIR /data
 ENTRYPOINT ["docker-entrypoint.sh"]
 END
     }
-    server redis:8 /redis
-    server valkey/valkey:9 /valkey
+    # It behaves like Redis 8.12, which IMAGE may select, and which needs one more setting.
+    server redis:8.10 /redis
+    server valkey/valkey:9.1 /valkey
     stand_in "$(base_of build)" <<'END'
 FROM scratch
 ENV PATH=/usr/local/bin:/usr/bin:/bin PYTHONPATH=/packages LD_LIBRARY_PATH=/python/lib

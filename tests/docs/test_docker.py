@@ -29,7 +29,7 @@ NODES = topology_file.read(TOPOLOGY).nodes
 
 
 def test_the_services_are_the_nodes_of_the_topology_in_one_network() -> None:
-    image = {"image": "${IMAGE:-redis:8}", "restart": "unless-stopped"}
+    image = {"image": "${IMAGE:-redis:8.10}", "restart": "unless-stopped"}
     inside = {"network_mode": "service:network"}
     assert NETWORK.items() >= {**image, "ports": ["127.0.0.1:7001-7006:7001-7006"]}.items(), "this host only"
     healthy = {name: {"condition": "service_healthy"} for name in SERVICES}
