@@ -26,7 +26,7 @@ from clusterboot.pytest_plugin import _OPTIONS
 from clusterboot.topology import load
 from tests.docs.pages import ENTRIES, PAGES, README, TEXTS, blocks
 from tests.harness.cli import ROOT, clusterboot, environment, program
-from tests.harness.messages import messages
+from tests.harness.messages import messages, usual_codes
 from tests.harness.servers import Servers, binary
 from tests.testing.throwaway.plugin import LOAD
 
@@ -212,6 +212,19 @@ def test_the_figures_for_millions_of_keys_are_those_of_the_benchmark() -> None:
         ours, peer = (tuple(millions.Run(**run) for run in row[tool]) for tool in ("runs", "peer"))
         for figures in millions.rows([millions.Moved(millions.Case(**row["case"]), ours, peer)]):
             assert " | ".join(map(str, figures)) in PAGES["compare"]
+
+
+def test_every_problem_code_has_an_entry() -> None:
+    """A quick check for `make test`. The next test also finds unusual codes, and compares the texts."""
+    explained = {code for code, _, _ in ENTRIES}
+    codes = usual_codes()
+    assert len(explained & codes.keys()) > 0.95 * len(explained), "the search no longer finds the codes"
+    missing = [
+        f"{code} ({file})"
+        for code, file in codes.items()
+        if code not in explained and not code.startswith("topology-")
+    ]
+    assert not missing, f"add an entry to clusterboot/explain.md for {', '.join(missing)}"
 
 
 @pytest.mark.slow

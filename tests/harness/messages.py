@@ -11,6 +11,13 @@ from typing import NamedTuple
 
 _CODE = re.compile(r"[a-z]+(-[a-z]+)*")
 _SOURCE = Path(__file__).resolve().parents[2] / "clusterboot"
+# The usual ways to write a code: as the first argument of a function that makes a problem, after `code =`, or
+# as a key of the table in clusterboot/wire/replies.py.
+_USUAL_CODE = re.compile(
+    r'''(?:\b(?:\w*[pP]roblem|of|warning|\w*refusal|not_ready|symptom)\(\s*|\bcode ?= ?)"([a-z-]+)"'''
+    r'''|^    "([a-z-]+)": \(\n +r"''',
+    re.MULTILINE,
+)
 
 
 class Message(NamedTuple):
@@ -26,6 +33,15 @@ class Message(NamedTuple):
 def messages(source: Path = _SOURCE) -> list[Message]:
     """Return every message in the order of the files."""
     return [message for path in sorted(source.rglob("*.py")) for message in _messages_of(path, source.parent)]
+
+
+def usual_codes() -> dict[str, str]:
+    """Return nearly all codes, each with a file that has it. Unlike `messages`, this parses no source."""
+    files = {}
+    for path in sorted(_SOURCE.rglob("*.py")):
+        for argument, key in _USUAL_CODE.findall(path.read_text()):
+            files[argument or key] = str(path.relative_to(_SOURCE.parent))
+    return files
 
 
 def _messages_of(path: Path, root: Path) -> Iterator[Message]:
