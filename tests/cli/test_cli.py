@@ -591,3 +591,11 @@ def test_run_ignores_the_variable_for_json() -> None:
 def test_a_resume_command_loses_every_use_of_an_option() -> None:
     arguments = ["restore", "--timeout", "5", "backup", "--timeout=9", "--yes"]
     assert without_option(arguments, "--timeout") == ["restore", "backup", "--yes"]
+
+
+def test_on_windows_the_command_says_where_it_runs() -> None:
+    on_windows = "import sys; from clusterboot.__main__ import main; sys.platform = 'win32'; main()"
+    line = [sys.executable, "-c", on_windows, "--version"]
+    done = subprocess.run(line, capture_output=True, text=True, cwd=ROOT, timeout=60)
+    assert (done.returncode, done.stdout) == (2, "")
+    assert done.stderr == "error: clusterboot does not run on Windows. Run it in WSL 2 or in a container.\n"
