@@ -1,9 +1,11 @@
 # Publishes a release on PyPI, once all tests have passed on its commit. CONTRIBUTING.md has the steps.
 # PyPI trusts this workflow (docs.pypi.org/trusted-publishers), so there is no password.
+# If you start it by hand, it is a rehearsal: it tests and builds, but does not publish.
 name: release
 on:
   push:
     tags: ["v*.*.*"]
+  workflow_dispatch:
 
 permissions:
   contents: read
@@ -23,14 +25,17 @@ jobs:
           python-version: "3.x"
           check-latest: true
       - name: The tag is the version
+        if: github.ref_type == 'tag'
         run: grep -qx "__version__ = \"${GITHUB_REF_NAME#v}\"" clusterboot/__init__.py
       - run: make package
+      - run: make pypi
       - uses: actions/upload-artifact@v7
         with:
           name: dist
           path: dist
 
   publish:
+    if: github.event_name == 'push'
     needs: [ci, build]
     runs-on: ubuntu-latest
     environment: pypi

@@ -12,13 +12,16 @@ import re
 import shutil
 import subprocess
 import sys
+import tarfile
 import tempfile
+import zipfile
+from email import message_from_string
 from pathlib import Path
 
 import pytest
 
 from clusterboot import __version__
-from tests.docs.pages import INSTALL, PAGES, TEXTS, blocks
+from tests.docs.pages import INSTALL, PAGES, README, TEXTS, blocks
 from tests.harness.cli import ROOT, program
 
 PYTHON = Path(sys.base_prefix, "bin")
@@ -128,11 +131,55 @@ def test_the_wheel_and_the_source_package_form_a_cluster(tmp_path: Path, ending:
     try_install(f"pip install 'clusterboot[embedded] @ file://{package}'", tmp_path, ".", tmp_path)
 
 
+def files_of(wheel: Path) -> dict[str, str]:
+    with zipfile.ZipFile(wheel) as archive:
+        return {name: archive.read(name).decode() for name in archive.namelist()}
+
+
+def test_the_packages_for_pypi_lead_to_the_repository_at_the_tag(tmp_path: Path) -> None:
+    # Only `make package` installs it, and `make readme` imports this module too.
+    from readme_renderer.markdown import render
+
+    dist = shutil.copytree(ROOT / "dist", tmp_path / "dist")
+    (wheel,) = dist.glob("*.whl")
+    (source,) = dist.glob("*.tar.gz")
+    tested = files_of(wheel)
+    tag = f"v{__version__}"
+    output = run(f"make -C {ROOT} pypi DIST={dist}", tmp_path, GITHUB_REPOSITORY="A/B", GITHUB_REF_NAME=tag)
+    assert output.count("PASSED") == 2, "twine has checked both packages"
+    assert (ROOT / "README.md").read_text() == README
+
+    published = files_of(wheel)
+    info = f"clusterboot-{__version__}.dist-info"
+    changed = {name for name in tested.keys() | published.keys() if tested.get(name) != published.get(name)}
+    assert changed == {f"{info}/METADATA", f"{info}/RECORD"}
+    with tarfile.open(source) as archive:
+        source_metadata = archive.extractfile(f"clusterboot-{__version__}/PKG-INFO").read().decode()
+    assert source_metadata == published[f"{info}/METADATA"]
+
+    metadata = message_from_string(source_metadata)
+    assert "Repository, https://github.com/A/B" in metadata.get_all("Project-URL")
+    description = metadata.get_payload()
+    assert re.findall(r"pipx? install .*", description) == ["pip install 'clusterboot[embedded]'"]
+    page = render(description)
+    links = re.findall(r'href="(.*?)"', page)
+    # PyPI gives each heading a link to itself.
+    links = [link for link in links if not link.startswith("#user-content-")]
+    pictures = re.findall(r'src(?:set)?="(.*?)"', page + description)
+    for addresses, host in ((links, "github.com/A/B/blob"), (pictures, "raw.githubusercontent.com/A/B")):
+        assert addresses
+        for address in addresses:
+            path = address.removeprefix(f"https://{host}/{tag}/").partition("#")[0]
+            assert address.startswith("https://")
+            assert (ROOT / path).is_file(), address
+
+
 @pytest.mark.parametrize(("command", "place"), commands())
 def test_every_install_command_works(repository: Path, tmp_path: Path, command: str, place: str) -> None:
     try_install(command, repository, place, tmp_path)
 
 
+@pytest.mark.skipif(sys.version_info >= (3, 13), reason="pip 23 supports Python only up to 3.12")
 def test_pip_23_takes_the_url_of_a_local_repository_as_the_docs_write_it(
     repository: Path, tmp_path: Path
 ) -> None:

@@ -1,0 +1,41 @@
+"""The README that PyPI shows. `make package` also checks the packages that are built from it (checks.py)."""
+
+import pytest
+
+from scripts.prepare_for_pypi import description
+from tests.docs.pages import README
+
+INSTALL = "pip install '.[embedded]'\n"
+PAGE = "https://github.com/OWNER/NAME/blob/v1.2.3"
+FILE = "https://raw.githubusercontent.com/OWNER/NAME/v1.2.3"
+
+
+@pytest.mark.parametrize(
+    ("written", "published"),
+    [
+        ("[a](docs/a.md#b) · [c](C.md)", f"[a]({PAGE}/docs/a.md#b) · [c]({PAGE}/C.md)"),
+        ("[a](#install)", f"[a]({PAGE}/README.md#install)"),
+        ('<a href="docs/a.md">', f'<a href="{PAGE}/docs/a.md">'),
+        ("![a, b](docs/a.svg)", f"![a, b]({FILE}/docs/a.svg)"),
+        ("[![a](a.svg)](a.md)", f"[![a]({FILE}/a.svg)]({PAGE}/a.md)"),
+        (
+            '<source srcset="a.svg"><img src="b.svg">',
+            f'<source srcset="{FILE}/a.svg"><img src="{FILE}/b.svg">',
+        ),
+        ("[a](https://example.com/a#b)", "[a](https://example.com/a#b)"),
+    ],
+)
+def test_links_and_pictures_become_absolute(written, published):
+    assert description(INSTALL + written, "OWNER/NAME", "v1.2.3").splitlines()[1] == published
+
+
+def test_only_the_addresses_and_the_install_command_change():
+    published = description(README, "OWNER/NAME", "v1.2.3")
+    relative = published.replace(f"{PAGE}/", "").replace(f"{FILE}/", "")
+    assert relative == README.replace(INSTALL, "pip install 'clusterboot[embedded]'\n")
+    assert INSTALL not in published
+
+
+def test_a_readme_with_another_install_command_is_not_published():
+    with pytest.raises(SystemExit, match=r"README\.md no longer has pip install"):
+        description("pipx install .\n", "OWNER/NAME", "v1.2.3")
