@@ -89,6 +89,14 @@ def test_nothing_leads_to_a_place_or_a_package_that_is_not_published() -> None:
     assert "urls" not in tomllib.loads(TEXTS["pyproject.toml"])["project"]
 
 
+def test_the_install_without_typer_names_all_other_dependencies() -> None:
+    project = tomllib.loads(TEXTS["pyproject.toml"])["project"]
+    needed = [*project["dependencies"], *project["optional-dependencies"]["embedded"]]
+    (script,) = (block for block in blocks(PAGES["testing"], "sh") if "--no-deps" in block)
+    named = shlex.split(script.splitlines()[1].removeprefix("pip install"))
+    assert named == [package.partition(";")[0] for package in needed if not package.startswith("typer")]
+
+
 def test_each_page_is_linked_from_the_readme_and_has_valid_files() -> None:
     for page in PAGES:
         assert f"docs/{page}.md" in README

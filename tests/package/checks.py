@@ -91,6 +91,8 @@ def commands() -> list[tuple[str, str]]:
     for name, text in TEXTS.items():
         if name.endswith(".md") or name.startswith("examples/"):
             for command in re.findall(r"\bpipx? install (?:'[^'\n]*'|[^\n`'&#])+", text):
+                if "--no-deps" in command:
+                    continue  # it has a test of its own
                 folders[command.strip()] = str(Path(name).parent) if name.startswith("examples/") else "."
     return list(folders.items())
 
@@ -190,6 +192,16 @@ def test_pip_23_takes_the_url_of_a_local_repository_as_the_docs_write_it(
     assert "Invalid requirement" in refused
     run(f"pip install {package.replace('URL', f'{HOST}{repository}')}", tmp_path, **env)
     assert FORMED.search(run(FORM, tmp_path, PATH=f"{tmp_path}/env/bin"))
+
+
+def test_the_fixtures_work_beside_an_application_with_an_old_typer(repository: Path, tmp_path: Path) -> None:
+    env = environment(tmp_path)
+    run("pip install pytest typer==0.16.0", tmp_path, **env)
+    (script,) = (block for block in blocks(PAGES["testing"], "sh") if "--no-deps" in block)
+    run(script.replace("git+URL", f"git+{HOST}{repository}"), tmp_path, **env)
+    assert "typer==0.16.0" in run("pip freeze", tmp_path, **env)
+    project = shutil.copytree(repository / "examples/pytest-project", tmp_path / "project")
+    assert "6 passed" in run("pytest -W error", project, PATH=f"{tmp_path}/env/bin")
 
 
 def test_the_program_says_how_to_repair_its_installation(repository: Path, tmp_path: Path) -> None:
