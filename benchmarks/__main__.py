@@ -158,7 +158,7 @@ def _numbers(text: str) -> list[int]:
 
 
 def _commit() -> str:
-    """Return the commit that was measured, which docs/compare.md names beside the figures."""
+    """Return the commit that was measured, which is stored beside the figures."""
     return subprocess.check_output(["git", "rev-parse", "--short=8", "HEAD"], cwd=ROOT, text=True).strip()
 
 

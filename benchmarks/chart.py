@@ -1,4 +1,4 @@
-"""The charts of the README and the docs, as plain SVG, drawn from the rows of the JSON files.
+"""The charts of the benchmarks, as plain SVG, drawn from the rows of the JSON files.
 
     python -m benchmarks.chart
 
@@ -15,7 +15,6 @@ from html import escape
 from pathlib import Path
 from typing import Any
 
-from benchmarks.moving import STAGES
 from benchmarks.phases import PHASES
 from benchmarks.targets import SERVER_NAMES
 
@@ -38,7 +37,7 @@ _STYLE = (
 
 
 def forming(rows: Rows) -> str:
-    """Return the chart of a small and a large cluster. docs/compare.md has the other sizes."""
+    """Return the chart of a small and a large cluster."""
     panels: Panels = defaultdict(lambda: defaultdict(dict))
     for row in sorted(rows, key=lambda row: (row["nodes"], row["server"])):
         if row["nodes"] in FORMING_SIZES:
@@ -61,20 +60,6 @@ def joining(rows: Rows) -> str:
         }
     return _seconds(
         "Seconds until a node has joined a serving cluster", "Measured from the first MEET.", legend, panels
-    )
-
-
-def moving(rows: Rows) -> str:
-    """Return the chart of both stages, for all servers on which both tools moved the slots."""
-    panels: Panels = defaultdict(lambda: defaultdict(dict))
-    for row in sorted(rows, key=lambda row: row["server"]):
-        for stage, words in zip(STAGES, ("3 → 4", "4 → 3"), strict=True):
-            panels[_server(row)][f"{words}, replicas" if row["replicas"] else words][row["tool"]] = row[stage]
-    return _seconds(
-        "Seconds to move slots from 3 to 4 primaries, and back",
-        "200,000 keys and a hash of 48 MB. Each server has its own scale.",
-        {"redis-cli": "redis-cli, or atomic valkey-cli", "clusterboot": "clusterboot up --rebalance"},
-        panels,
     )
 
 
@@ -109,7 +94,7 @@ def phases(rows: Rows) -> str:
     )
 
 
-CHARTS = {chart.__name__: chart for chart in (forming, joining, moving, phases)}
+CHARTS = {chart.__name__: chart for chart in (forming, joining, phases)}
 
 
 def draw(name: str, folder: Path = RESULTS) -> str:

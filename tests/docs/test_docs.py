@@ -10,7 +10,6 @@ import shutil
 import subprocess
 import sys
 import tomllib
-from itertools import groupby
 from operator import itemgetter
 from pathlib import Path
 from random import randrange
@@ -20,7 +19,8 @@ import pytest
 import yaml
 from typer.main import get_command
 
-from benchmarks import chart, copying, following, importing, millions, production
+from benchmarks import chart, following, millions, production
+from benchmarks.targets import SERVER_NAMES
 from clusterboot.cli.app import app
 from clusterboot.pytest_plugin import _OPTIONS
 from clusterboot.topology import load
@@ -133,93 +133,60 @@ def test_every_option_and_every_input_of_the_action_is_documented() -> None:
         assert re.search(rf"^\|[^|]*`{name}`", PAGES["ci"], re.MULTILINE), name
 
 
-def test_each_benchmark_on_the_page_names_the_commit_of_its_figures() -> None:
-    page = " ".join(PAGES["compare"].split())
-    named = re.findall(r"[Bb]enchmark `(\w+)`(?: \(commits? (.*?)\))?", page)
-    assert named
-    for name, commit in named:
-        assert commit == json.loads((chart.RESULTS / f"{name}.json").read_text())["commit"], name
+def measured(benchmark: str) -> list[dict]:
+    return json.loads((chart.RESULTS / f"{benchmark}.json").read_text())[benchmark]
+
+
+def table_rows(section: str) -> set[str]:
+    """Return the rows of the first table in a section of the comparison."""
+    text = PAGES["compare"].partition(f"# {section}\n")[2]
+    table = text.partition("---|\n")[2].partition("\n\n")[0]
+    assert table, section
+    return set(table.splitlines())
+
+
+def table_row(*cells: object) -> str:
+    return f"| {' | '.join(map(str, cells))} |"
 
 
 def test_the_times_to_form_a_cluster_are_those_of_the_benchmark() -> None:
-    rows = json.loads((ROOT / "benchmarks/results/forming.json").read_text())["forming"]
-    rows.sort(key=itemgetter("nodes", "server"))
-    figures = {
-        size: [f"{row['ready']:.1f}" for row in group] for size, group in groupby(rows, itemgetter("nodes"))
-    }
-    drawn = [figure for size in chart.FORMING_SIZES for figure in figures.pop(size)]
-    assert re.findall(r">(\d+\.\d) s", (ROOT / "benchmarks/results/forming.svg").read_text()) == drawn
-    for size, others in figures.items():
-        assert f"| {size} | {' | '.join(others)} |" in PAGES["compare"]
-
-
-def test_the_times_with_tls_are_those_of_the_benchmark() -> None:
-    *nearby, far = json.loads((ROOT / "benchmarks/results/tls.json").read_text())["tls"]
-    for pair in zip(nearby[::2], nearby[1::2], strict=True):  # redis-cli, then clusterboot
-        figures = [f"{row['ready']:.1f} | {row['connections']:,.0f}" for row in pair]
-        assert f"| {' | '.join(figures)} |" in PAGES["compare"]
-    assert f"six nodes, in a median of {far['ready']:.1f} s" in PAGES["compare"]
-
-
-def test_the_spread_is_that_of_the_benchmark() -> None:
-    [row] = json.loads((ROOT / "benchmarks/results/spread.json").read_text())["spread"]
-    seconds = [run["ready"] for run in row["runs"]]
-    assert f"took {min(seconds):.1f} to {max(seconds):.1f} s" in PAGES["compare"]
+    rows = sorted(measured("forming"), key=itemgetter("nodes", "server"))
+    drawn = [f"{row['ready']:.1f}" for row in rows if row["nodes"] in chart.FORMING_SIZES]
+    assert re.findall(r">(\d+\.\d) s", (chart.RESULTS / "forming.svg").read_text()) == drawn
 
 
 def test_the_times_to_move_slots_are_those_of_the_benchmark() -> None:
-    rows = json.loads((ROOT / "benchmarks/results/moving.json").read_text())["moving"]
-    for row in (row for row in rows if (row["server"], row["replicas"]) == ("redis86", 0)):
-        slowest = median(run["growing"][-1] for run in row["runs"])
-        assert f"| {row['grow']:.1f} | {slowest:.0f} |" in PAGES["compare"]
-
-
-def test_the_cost_of_measuring_slots_is_that_of_the_benchmark() -> None:
-    rows = json.loads((ROOT / "benchmarks/results/balancing.json").read_text())["balancing"]
-    rows.sort(key=itemgetter("by", "server"))
-    table = PAGES["compare"].rpartition("| `balance` |")[2].partition("\n\n")[0]
-    figures = [number for row in rows for number in (row["seconds"], row["measuring"][-1])]
-    assert re.findall(r"(\d+\.\d) m?s", table) == [f"{number:.1f}" for number in figures]
+    rows = set()
+    for result in measured("millions"):
+        case = millions.Case(**result["case"])
+        if (case.size, case.sources) == (30, 1):
+            figures = [
+                f"{median(run[figure] for run in result[tool]):.1f}"
+                for figure in ("seconds", "slowest", "p99")
+                for tool in ("peer", "runs")
+            ]
+            rows.add(table_row(SERVER_NAMES[case.server], f"{case.keys:,}", *figures))
+    assert table_rows("Time to move slots") <= rows
 
 
 def test_the_speed_of_a_restore_is_that_of_the_benchmark() -> None:
-    for row in json.loads((ROOT / "benchmarks/results/restoring.json").read_text())["restoring"]:
-        seconds = [f"{row[command]:.1f}" for command in ("backup", "dry_run", "restore")]
-        calls = [f"{ms:.1f}" for ms in (row["idle"][2], *row["restoring"][2:])]
-        assert " | ".join([*seconds, f"{row['keys_per_second']:,}", *calls]) in PAGES["compare"]
+    rows = set()
+    for result in measured("restoring"):
+        speed = (f"{result['restore']:.1f}", f"{result['keys_per_second']:,}")
+        p99s = [f"{result[phase][2]:.1f}" for phase in ("idle", "restoring")]
+        rows.add(table_row(SERVER_NAMES[result["server"]], *speed, *p99s))
+    assert table_rows("Time to restore") == rows
 
 
 def test_the_speed_of_a_migration_is_that_of_the_benchmark() -> None:
-    for row in json.loads((ROOT / "benchmarks/results/migrating.json").read_text())["migrating"]:
-        assert f"| {row['rate']:,} | {row['compared']:,} | {row['wait']} |" in PAGES["compare"]
+    timed = production.rows(production.Timed(**run) for run in measured("production"))
+    rows = {table_row(case, *figures) for case, command, *figures in timed if command == "`migrate`"}
+    assert table_rows("Time to migrate") <= rows
 
 
-def test_the_figures_for_big_migrations_are_those_of_the_benchmarks() -> None:
-    timed = json.loads((ROOT / "benchmarks/results/production.json").read_text())["production"]
-    followed = json.loads((ROOT / "benchmarks/results/following.json").read_text())["following"]
-    rows = list(production.rows(production.Timed(**run) for run in timed))
-    rows += following.rows(following.Followed(**run) for run in followed)
-    for figures in rows:
-        assert " | ".join(map(str, figures)) in PAGES["compare"]
-
-
-def test_the_speed_of_a_live_copy_is_that_of_the_benchmark() -> None:
-    runs = json.loads((ROOT / "benchmarks/results/importing.json").read_text())["importing"]
-    for _, *figures in importing.rows(importing.Imported(**run) for run in runs):
-        assert " | ".join(map(str, figures)) in PAGES["compare"]
-
-
-def test_the_figures_for_bad_conditions_are_those_of_the_benchmark() -> None:
-    runs = json.loads((ROOT / "benchmarks/results/copying.json").read_text())["copying"]
-    for figures in copying.rows([copying.Copied(**run) for run in runs]):
-        assert " | ".join(map(str, figures)) in PAGES["compare"]
-
-
-def test_the_figures_for_millions_of_keys_are_those_of_the_benchmark() -> None:
-    for row in json.loads((ROOT / "benchmarks/results/millions.json").read_text())["millions"]:
-        ours, peer = (tuple(millions.Run(**run) for run in row[tool]) for tool in ("runs", "peer"))
-        for figures in millions.rows([millions.Moved(millions.Case(**row["case"]), ours, peer)]):
-            assert " | ".join(map(str, figures)) in PAGES["compare"]
+def test_the_writes_that_a_migration_follows_are_those_of_the_benchmark() -> None:
+    followed = following.rows(following.Followed(**run) for run in measured("following"))
+    assert table_rows("How many writes it can follow") == {table_row(*cells) for cells in followed}
 
 
 def test_every_problem_code_has_an_entry() -> None:

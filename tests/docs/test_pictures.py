@@ -47,7 +47,7 @@ def test_labels_fit_and_touch_nothing(name: str) -> None:
             assert right + 3 <= left or bottom <= other_top or other_bottom <= top, (first, second)
 
 
-@pytest.mark.parametrize("name", ["forming", "joining", "moving"])
+@pytest.mark.parametrize("name", ["forming", "joining"])
 def test_every_time_has_a_visible_bar(name: str) -> None:
     assert min(right - left for label, left, _, right, _ in boxes(chart.draw(name)) if label == "a bar") >= 5
 
