@@ -1,9 +1,9 @@
-"""The terminal in real runs, as pictures for light and dark pages.
+"""The terminal in a real run, as pictures for light and dark pages.
 
     make pictures
 
-writes docs/pictures: the preview of a change, and the progress while the six servers of topologies/local.yaml
-are joined. rich makes the pictures.
+writes docs/pictures: the progress while the six servers of topologies/local.yaml are joined. rich makes the
+pictures.
 """
 
 from __future__ import annotations
@@ -15,10 +15,8 @@ import tempfile
 import time
 from pathlib import Path
 
-from redis.cluster import RedisCluster
 from rich.console import Console
 from rich.terminal_theme import DEFAULT_TERMINAL_THEME, SVG_EXPORT_THEME
-from rich.text import Text
 
 from clusterboot.base.deadline import Deadline
 from clusterboot.core.up import up as up_operation
@@ -28,21 +26,16 @@ from clusterboot.local.spawned import cluster_key
 from clusterboot.render.live import LiveReporter
 from clusterboot.topology import Topology, load
 from clusterboot.wire.client import Fleet
-from tests.harness.cli import clusterboot
-from tests.harness.servers import Servers
 
 _ROOT = Path(__file__).parents[1]
 _FILE = _ROOT / "topologies/local.yaml"
 _THEMES = {"light": DEFAULT_TERMINAL_THEME, "dark": SVG_EXPORT_THEME}
 # Servers reject writes for two seconds after they start.
 _AWAKE = 2.5
-_UP = "up topology.yaml"
-_PREVIEW = "up orders.yaml --rebalance --dry-run"
-_KEYS = 120_000
 
 
 def main() -> None:
-    """Write all pictures."""
+    """Write both pictures."""
     topology = load(_FILE.read_text(), str(_FILE))
     with tempfile.TemporaryDirectory() as folder:
         os.environ["CLUSTERBOOT_STATE"] = folder
@@ -52,45 +45,22 @@ def main() -> None:
             asyncio.run(_up(topology))
         finally:
             stop(cluster_key(_FILE, topology.all_nodes), wait=10)
-    console = _console(_PREVIEW)
-    console.print(preview())
-    _save(console, "preview")
-
-
-def preview() -> Text:
-    """Return what a dry run shows after two nodes were added to the file of a cluster with keys."""
-    with Servers("valkey91", 8, slowlog=False) as servers:
-        nodes = [
-            {"name": f"orders-{number}", "host": servers.host, "port": port}
-            for number, port in enumerate(servers.ports, 1)
-        ]
-        file = servers.folder / "orders.yaml"
-        file.write_text(servers.topology(nodes=nodes[:6], replicas=1))
-        formed = clusterboot("up", file)
-        assert formed.exit == 0, formed
-        with RedisCluster(servers.host, servers.ports[0]) as client:
-            client.mset_nonatomic({f"order:{number}": "x" * 500 for number in range(_KEYS)})
-        file.write_text(servers.topology(nodes=nodes, replicas=1))
-        terminal = {"FORCE_COLOR": "1", "NO_COLOR": None, "TERM": "xterm", "COLUMNS": "80", "LINES": "50"}
-        shown = clusterboot(*_PREVIEW.split(), cwd=servers.folder, env=terminal)
-        assert shown.exit == 0, shown
-    return Text.from_ansi(shown.out.rstrip())
 
 
 async def _up(topology: Topology) -> None:
     """Join the nodes, and save what the terminal shows when half of them are ready."""
     fleet = Fleet(topology, lambda node: (None, None))
     saved = False
-    with LiveReporter(_console(_UP), time.monotonic) as screen:
+    with LiveReporter(_console(), time.monotonic) as screen:
 
         def report(event: Event) -> None:
             nonlocal saved
             screen(event)
             if not saved and screen.live is not None and 2 * screen.peak_ready_count >= screen.node_count > 0:
                 saved = True
-                console = _console(_UP)
+                console = _console()
                 console.print(screen.live.get_renderable(), "")
-                _save(console, "joining")
+                _save(console)
 
         try:
             await up_operation.up(up_operation.UpRequest(topology, fleet, report, Deadline(60)))
@@ -98,23 +68,23 @@ async def _up(topology: Topology) -> None:
             await fleet.close()
 
 
-def _console(arguments: str) -> Console:
+def _console() -> Console:
     """Return a terminal on which the command has just been typed."""
     console = Console(
         file=io.StringIO(), record=True, width=80, height=24, force_terminal=True, highlight=False
     )
-    console.print(f"$ clusterboot {arguments}")
+    console.print("$ clusterboot up topology.yaml")
     return console
 
 
-def _save(console: Console, name: str) -> None:
+def _save(console: Console) -> None:
     for theme, colors in _THEMES.items():
-        svg = console.export_svg(title="clusterboot", theme=colors, clear=False, unique_id=name)
+        svg = console.export_svg(title="clusterboot", theme=colors, clear=False, unique_id="joining")
         # The white frame that rich draws is invisible on a light page.
         svg = svg.replace("rgba(255,255,255,0.35)", "rgba(128,128,128,0.6)")
         # Some viewers would drop the spaces that align the columns.
         svg = svg.replace("<svg ", '<svg xml:space="preserve" ')
-        (_ROOT / f"docs/pictures/{name}-{theme}.svg").write_text(svg)
+        (_ROOT / f"docs/pictures/joining-{theme}.svg").write_text(svg)
 
 
 if __name__ == "__main__":
