@@ -41,6 +41,7 @@ from tests.promises.playing import (
 )
 
 RECORDS = sorted(file.parent.name for file in HERE.glob("*/codes.txt"))
+# Records from before 1.0.0 have no backup and fewer sections, and no version in their names.
 RELEASES = [record for record in RECORDS if "." in record]
 
 CORRECTED = {
