@@ -7,7 +7,7 @@ replica takes over.
 from __future__ import annotations
 
 from collections import Counter, deque
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from clusterboot.core.nodes.views import group_pairs
@@ -30,6 +30,14 @@ def _site_of(node: Node) -> _Site:
     return _Site(zone=node.zone or node.host, host=node.host)  # a host without a zone fails alone
 
 
+def _whole_zone_of(node: Node) -> _Site:
+    zone = _site_of(node).zone
+    return _Site(zone=zone, host=zone)
+
+
+_SiteOf = Callable[[Node], _Site]
+
+
 class Spread(NamedTuple):
     """The number of primaries in each zone and on each host, highest first."""
 
@@ -49,35 +57,41 @@ class Spread(NamedTuple):
 
 def spread_of(primaries: Collection[Node]) -> Spread:
     """Return how these primaries are spread."""
-    per_zone, per_host = _count(primaries)
+    per_zone, per_host = _count(primaries, _site_of)
     return Spread(
         zones=sorted(per_zone.values(), reverse=True), hosts=sorted(per_host.values(), reverse=True)
     )
 
 
-def _count(primaries: Collection[Node]) -> tuple[Counter[str], Counter[str]]:
-    sites = [_site_of(node) for node in primaries]
+def _count(primaries: Collection[Node], site_of: _SiteOf) -> tuple[Counter[str], Counter[str]]:
+    sites = [site_of(node) for node in primaries]
     return Counter(site.zone for site in sites), Counter(site.host for site in sites)
 
 
 def spread_out(choice: Choice, candidates: Candidates, enough: Spread | None = None) -> Choice:
-    """Return `choice`, improved until its spread is as good as `enough`, or as good as possible."""
+    """Return `choice`, improved until its spread is as good as `enough`, or as good as possible.
+
+    The spread over zones is then the best one. Within the zones, a better spread over hosts is rarely missed.
+    """
     while enough is None or not spread_of(choice.values()).is_as_good_as(enough):
-        changes = _best_changes(choice, candidates)
+        changes = _best_changes(choice, candidates, _site_of)
+        if not changes:
+            # A zone can also take a primary on one of its hosts, and give up another on a different host.
+            changes = _best_changes(choice, candidates, _whole_zone_of)
         if not changes:
             break
         choice = {**choice, **changes}
     return choice
 
 
-def _best_changes(choice: Choice, candidates: Candidates) -> Choice:
+def _best_changes(choice: Choice, candidates: Candidates, site_of: _SiteOf) -> Choice:
     """Return the changes that take one primary from a full site to an emptier one, if there are any."""
-    per_zone, per_host = _count(choice.values())
-    shards_by_site = group_pairs((_site_of(choice[shard]), shard) for shard in candidates)
+    per_zone, per_host = _count(choice.values(), site_of)
+    shards_by_site = group_pairs((site_of(choice[shard]), shard) for shard in candidates)
     best: Choice = {}
     best_rank = (0, 0, 0)
     for source in shards_by_site:
-        for target, changes in _routes_from(source, shards_by_site, candidates):
+        for target, changes in _routes_from(source, shards_by_site, candidates, site_of):
             zone_gain = _gain(per_zone, source.zone, target.zone)
             host_gain = _gain(per_host, source.host, target.host)
             rank = (zone_gain, host_gain, -len(changes))
@@ -95,7 +109,7 @@ def _gain(counts: Counter[str], source: str, target: str) -> int:
 
 
 def _routes_from(
-    source: _Site, shards_by_site: Mapping[_Site, Sequence[str]], candidates: Candidates
+    source: _Site, shards_by_site: Mapping[_Site, Sequence[str]], candidates: Candidates, site_of: _SiteOf
 ) -> Iterator[tuple[_Site, Choice]]:
     """Yield each site to which `source` can pass a primary, with the fewest changes that do so.
 
@@ -107,7 +121,7 @@ def _routes_from(
         site = pending.popleft()
         for shard in shards_by_site.get(site, ()):
             for node in candidates[shard]:
-                target = _site_of(node)
+                target = site_of(node)
                 if target not in changes_by_site:
                     changes_by_site[target] = {**changes_by_site[site], shard: node}
                     pending.append(target)
