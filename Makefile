@@ -55,7 +55,7 @@ test-all: test test-slow
 test-turn: $(VENV)/.servers
 	$(SLOW_TESTS) --turn "$${CLUSTERBOOT_TEST_TURN:-$$($(BIN)/python -m tests.harness.turns)}"
 
-# An old server that can no longer be fetched must not block a release. Its tests are skipped, and listed at the end.
+# So as not to block a release, it skips the tests of a server that cannot be fetched, and lists them at the end.
 more-versions: $(VENV)/.all-servers
 	$(PYTEST) --more-versions -m "not soak" -n $(WORKERS) --dist worksteal
 

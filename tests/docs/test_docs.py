@@ -153,6 +153,13 @@ def test_the_times_to_form_a_cluster_are_those_of_the_benchmark() -> None:
     rows = sorted(measured("forming"), key=itemgetter("nodes", "server"))
     drawn = [f"{row['ready']:.1f}" for row in rows if row["nodes"] in chart.FORMING_SIZES]
     assert re.findall(r">(\d+\.\d) s", (chart.RESULTS / "forming.svg").read_text()) == drawn
+    seconds = {(row["server"], row["nodes"], row["tool"]): f"{row['ready']:.1f}" for row in rows}
+    assert table_rows("Time to form a cluster") == {
+        table_row(
+            SERVER_NAMES[server], 30, seconds[server, 30, "redis-cli"], seconds[server, 30, "clusterboot"]
+        )
+        for server in ("redis70", "valkey91")
+    }
 
 
 def test_the_times_to_move_slots_are_those_of_the_benchmark() -> None:
@@ -186,7 +193,7 @@ def test_the_speed_of_a_migration_is_that_of_the_benchmark() -> None:
 
 def test_the_writes_that_a_migration_follows_are_those_of_the_benchmark() -> None:
     followed = following.rows(following.Followed(**run) for run in measured("following"))
-    assert table_rows("How many writes it can follow") == {table_row(*cells) for cells in followed}
+    assert table_rows("Write rates that migrate can follow") == {table_row(*cells) for cells in followed}
 
 
 def test_every_problem_code_has_an_entry() -> None:
