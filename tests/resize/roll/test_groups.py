@@ -174,10 +174,9 @@ def test_the_spread_is_the_best_of_all_choices(layout, zones):
     # Without zones, each host counts as one.
     assert spread.zones == min(map(spread_of, product(*candidates.values()))).zones
     for shard, members in candidates.items():
-        for node in members:
-            assert spread <= spread_of({**choice, shard: node}.values()), (
-                "one failover would spread the hosts"
-            )
+        for member in members:
+            after_one_failover = {**choice, shard: member}
+            assert spread <= spread_of(after_one_failover.values())
 
 
 @examples(400)
