@@ -23,7 +23,10 @@ _LINK = re.compile(r'(\]\(|\bhref=")([^)"]+)')
 def description(readme: str, repository: str, tag: str) -> str:
     """Return the README as PyPI should show it. `repository` is OWNER/NAME on GitHub."""
     if _INSTALL_FROM_CLONE not in readme:
-        sys.exit(f"README.md no longer has {_INSTALL_FROM_CLONE}. Update {Path(__file__).name}.")
+        sys.exit(
+            f"README.md no longer has {_INSTALL_FROM_CLONE}. Run 'make package' before each 'make pypi'. "
+            f"If the README has changed, update {Path(__file__).name}."
+        )
     text = readme.replace(_INSTALL_FROM_CLONE, _INSTALL_BY_NAME)
     # A picture needs the file itself, and not GitHub's page about it.
     text = _make_absolute(_PICTURE, text, f"https://raw.githubusercontent.com/{repository}/{tag}/README.md")
