@@ -285,7 +285,7 @@ _NODE_KEYS = {
     "host": Key(HOST, "Hostname or IP address that clusterboot connects to, without brackets or ranges."),
     "port": Key(PORT, "Client port."),
     "bus_port": _BUS_PORT,
-    "zone": Key(TEXT, "Failure zone. A replica is placed in a different zone from its primary."),
+    "zone": Key(TEXT, "Failure zone. Each shard spans as many zones as it can."),
     "shard": Key(SHARD, "Nodes with the same shard stay together, and any of them may be the primary."),
     "role": Key(
         ROLE, "Role in a new cluster. 'up --rebalance' also restores it after a failover. Default: automatic."

@@ -41,7 +41,7 @@ def starter_yaml(
     lines += [f"  - {format_value(entry)}" for entry in entries]
     if spare is not None:
         spare_entry = format_mapping({"host": spare.host, "port": spare.port, "zone": "eu-1a"})
-        lines.append(f"  # - {spare_entry}  # replicas avoid their primary's zone")
+        lines.append(f"  # - {spare_entry}  # each shard is spread over the zones")
     lines.append(f"replicas: {replicas}  # per primary")
     if primaries:
         lines.append(_PRIMARIES_COMMENT.format(count=primaries))

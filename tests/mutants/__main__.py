@@ -38,7 +38,10 @@ DECIDING = (
     *("core/nodes/versions", "core/nodes/addressing", "core/up/extra_meets", "wire/replies"),
 )
 # Only on request, because the survivors in these modules have not been reviewed yet.
-PLACING = ("core/nodes/views", "core/plan/spread", "core/plan/placement", "core/plan/steps", "base/slots")
+PLACING = (
+    *("core/plan/spread", "core/plan/distance", "core/plan/replica_swaps", "core/plan/version_fit"),
+    *("core/nodes/views", "core/plan/placement", "core/plan/steps", "base/slots"),
+)
 _DECISIONS = (
     *("tests/core/nodes", "tests/core/plan", "tests/core/safety", "tests/core/goal", "tests/core/diagnosis"),
     *("tests/core/up/test_extra_meets.py", "tests/wire/test_replies.py"),

@@ -61,7 +61,8 @@ def up(
         flag(
             "--exit-code",
             "With --dry-run: exit with status 6 if changes are needed. "
-            "With --rebalance, that includes slot moves, but not failovers that only spread the primaries.",
+            "With --rebalance, that includes moving slots or replicas, but not failovers that only spread "
+            "the primaries.",
         ),
     ] = False,
     strategy: parameters.Strategy = None,

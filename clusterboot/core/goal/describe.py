@@ -20,8 +20,8 @@ from clusterboot.core.goal.situation import root_primary
 from clusterboot.core.nodes.addressing import address_contradictions
 from clusterboot.core.nodes.replication_history import was_promoted
 from clusterboot.core.nodes.views import Peer, View, Views
+from clusterboot.core.plan.distance import closeness
 from clusterboot.core.plan.shares import plan_moves
-from clusterboot.core.plan.spread import closeness
 from clusterboot.errors import Kind, Problem, warning
 from clusterboot.topology import Announce, Auth, Node, RetireEntry, Topology
 from clusterboot.topology.model import Secret
@@ -52,14 +52,15 @@ def describe_cluster(
     owned = {primary: members[primary].slots for primary in shards}
     declared_slots = _slots_to_declare(owned, exact=exact_slots)
     sizes = [len(ids) for ids in shards.values()]
-    max_unnamed_size = _max_unnamed_size(sizes)
-    common_closeness = _common_closeness(list(nodes.values()))
+    crowded = _crowded_shards(shards, nodes)
+    # A rebalance may give an extra replica to a crowded shard, even if that shard has a name.
+    max_unnamed_size = min(sizes) if crowded else _max_unnamed_size(sizes)
     listed: list[Node] = []
     silent = []
     for number, (primary, ids) in enumerate(shards.items(), start=1):
         slots = declared_slots[primary]
         shard = [nodes[id_]._replace(slots=slots) for id_ in ids]
-        if _needs_name(shard, max_unnamed_size, common_closeness):
+        if primary in crowded or _needs_name(shard, max_unnamed_size):
             shard = [node._replace(shard=f"s{number}") for node in shard]
         listed += shard
         silent += [nodes[id_].name for id_ in ids if id_ not in answers]
@@ -112,19 +113,26 @@ def _max_unnamed_size(sizes: Sequence[int]) -> int:
     return smallest + 1 if extra_count < smallest else smallest
 
 
-def _needs_name(shard: Sequence[Node], max_unnamed_size: int, common_closeness: int) -> bool:
-    """Whether a rebalance could change a shard that has no name, now or after a failover."""
+def _needs_name(shard: Sequence[Node], max_unnamed_size: int) -> bool:
+    """Whether a rebalance could change the roles or the size of a shard that has no name."""
     if len(shard) == 1:
         return False
     has_slots = shard[0].slots is not None  # without a name, they would pin the primary
     has_extra_replicas = len(shard) > max_unnamed_size
-    would_be_separated = any(closeness(*pair) > common_closeness for pair in combinations(shard, 2))
-    return has_slots or has_extra_replicas or would_be_separated
+    return has_slots or has_extra_replicas
 
 
-def _common_closeness(nodes: Sequence[Node]) -> int:
-    """Return the `closeness` that all nodes have, for example on one host. No rebalance can lower it."""
-    return min(closeness(nodes[0], node) for node in nodes)
+def _crowded_shards(shards: Mapping[str, Sequence[str]], nodes: Mapping[str, Node]) -> set[str]:
+    """Return the primaries of the shards in which a rebalance might separate two nodes."""
+    # No rebalance can lower the `closeness` that all nodes have, for example on one host.
+    any_node = next(iter(nodes.values()))
+    common_closeness = min(closeness(any_node, node) for node in nodes.values())
+    crowded = set()
+    for primary, ids in shards.items():
+        pairs = combinations([nodes[id_] for id_ in ids], 2)
+        if any(closeness(*pair) > common_closeness for pair in pairs):
+            crowded.add(primary)
+    return crowded
 
 
 def _with_zones_behind_nat(nodes: dict[str, Node], local_ips: Mapping[str, str]) -> dict[str, Node]:

@@ -24,7 +24,7 @@ from typing import NamedTuple
 from clusterboot.base.slots import ALL_SLOTS, NO_SLOTS, SLOT_COUNT, Slots, union
 from clusterboot.core.goal.primaries import additional_primaries, spare_replicas, surplus_primaries
 from clusterboot.core.nodes.versions import RdbFormats, rdb_readable
-from clusterboot.core.nodes.views import Views
+from clusterboot.core.nodes.views import Views, group_pairs
 from clusterboot.core.plan.contents import SlotUsage, moves_by_contents
 from clusterboot.core.plan.placement import (
     Place,
@@ -288,7 +288,7 @@ def _reassigned_replicas(topology: Topology, places: Places) -> dict[str, Place]
 def spread_replicas(
     topology: Topology, placed: Placement, formats: RdbFormats, unsynced: Collection[str] = ()
 ) -> Placement:
-    """Return the placement with replicas spread evenly, away from their primary's zone and host.
+    """Return the placement with replicas spread evenly, and each shard across zones and hosts.
 
     A replica moves only if the topology names neither its primary nor its shard, and only if that improves
     the placement. The `unsynced` replicas are tried first, because moving them costs no extra sync.
@@ -296,9 +296,10 @@ def spread_replicas(
     nodes = {node.name: node for node in topology.nodes}
     primaries = [nodes[name] for name, place in placed.places.items() if place.role == "primary"]
     movable = {name: primary for name, primary in placed.primary_of.items() if is_movable(nodes[name])}
-    fixed_counts = Counter(primary for name, primary in placed.primary_of.items() if name not in movable)
+    pinned = {name: primary for name, primary in placed.primary_of.items() if name not in movable}
+    fixed = group_pairs((primary, nodes[name]) for name, primary in pinned.items())
     pairs = [(nodes[name], nodes[primary]) for name, primary in movable.items()]
-    best = improved_pairs(pairs, primaries, fixed_counts, formats, unsynced)
+    best = improved_pairs(pairs, primaries, fixed, formats, unsynced)
     moved = {name: Place("replica", primary) for name, primary in best.items() if primary != movable[name]}
     if not moved:
         return placed

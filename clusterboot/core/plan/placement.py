@@ -3,8 +3,8 @@
 A node that already has a place (its role, primary and slots) keeps it.
 
 Primaries are spread across zones, then across hosts. Replicas are distributed evenly. Each replica is placed
-in a different zone from its primary or, failing that, on a different host. With mixed versions, no replica
-runs an older version than its primary, if that can be avoided.
+in a different zone from the rest of its shard or, failing that, on a different host. With mixed versions, no
+replica runs an older version than its primary, if that can be avoided.
 
 Slots that the topology assigns to a node go to that node, and served slots stay where they are. Primaries
 without slots share the rest by weight.
@@ -14,15 +14,19 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
+from itertools import combinations
 from typing import NamedTuple
 
 from clusterboot.base.command_lines import REBALANCE
 from clusterboot.base.slots import NO_SLOTS, Slots, allot_slots, split_by_weight, union
 from clusterboot.base.wording import count_of, join_few, join_words
 from clusterboot.core.nodes.versions import RdbFormats, rdb_readable
+from clusterboot.core.nodes.views import group_pairs
 from clusterboot.core.plan import spread
+from clusterboot.core.plan.distance import closeness
 from clusterboot.core.plan.named_shards import with_fresh_shard_roles
 from clusterboot.core.plan.shared_domains import shared_domain_warnings
+from clusterboot.core.plan.version_fit import VersionFit, quotas_by_format
 from clusterboot.errors import Kind, Lasting, Problem, warning
 from clusterboot.topology import Node, Role, Topology
 from clusterboot.topology.model import implied_shard_count
@@ -165,13 +169,13 @@ def fresh_primaries(topology: Topology, formats: RdbFormats) -> set[str]:
         return options[0]  # the choice that ignores versions
     if len(fitting) == 1:
         return fitting[0]
-    nodes = {node.name: node for node in topology.nodes}
 
     def total_closeness(option: set[str]) -> int:
         primary_of = _assign_replicas(
             topology, primaries=option, current={}, planned_primary_of={}, formats=formats
         )
-        return sum(spread.closeness(nodes[primary], nodes[name]) for name, primary in primary_of.items())
+        shards = group_pairs((primary_of.get(node.name, node.name), node) for node in topology.nodes)
+        return sum(closeness(*pair) for shard in shards.values() for pair in combinations(shard, 2))
 
     return min(fitting[:_MAX_CHOICES], key=total_closeness)
 
@@ -231,7 +235,7 @@ def _primary_choices(
     if not formats:
         return
     candidate_formats = [formats.get(node.name) for node in candidates]
-    for quotas in spread.quotas_by_format(candidate_formats, count):
+    for quotas in quotas_by_format(candidate_formats, count):
         picked: list[Node] = []
         for rdb_format, quota in quotas.items():
             same_format = [node for node in candidates if formats.get(node.name) == rdb_format]
@@ -248,7 +252,7 @@ def _can_replicate(topology: Topology, primaries: set[str], current: Places, for
     counts = Counter(fixed.values())
     replica_counts = {name: counts[name] for name in primaries}  # also has the primaries without replicas
     height, _extra = spread.fill_level(replica_counts.values(), len(free))
-    return spread.VersionFit(formats, counts=replica_counts, replicas=free, height=height).possible
+    return VersionFit(formats, counts=replica_counts, replicas=free, height=height).possible
 
 
 def _current_primary_of(topology: Topology, primaries: set[str], current: Places) -> dict[str, str]:
@@ -343,18 +347,12 @@ def _assign_replicas(
     current_primary_of = _current_primary_of(topology, primaries, current)
     primary_of = _fixed_primary_of(topology, primaries, current)
     free = [node for node in topology.nodes if node.name not in primaries and node.name not in primary_of]
-    preferred: dict[str, str] = {}
+    preferred = {}
     for name, planned_primary in planned_primary_of.items():
-        # Prefer the planned primary. If another node has taken over from it, prefer that node instead, unless
-        # that node is closer to the replica.
-        acting_primary = current_primary_of.get(planned_primary, planned_primary)
-        replica = nodes[name]
-        acting_closeness = spread.closeness(nodes[acting_primary], replica)
-        planned_closeness = spread.closeness(nodes[planned_primary], replica)
-        if acting_closeness <= planned_closeness:
-            preferred[name] = acting_primary
+        # Prefer the planned primary, or the node that has taken over from it.
+        preferred[name] = current_primary_of.get(planned_primary, planned_primary)
     primary_nodes = [node for node in topology.nodes if node.name in primaries]
-    existing = Counter(primary_of.values())
+    existing = group_pairs((primary, nodes[name]) for name, primary in primary_of.items())
     assigned = spread.assign_replicas(
         replicas=free, primaries=primary_nodes, existing=existing, preferred=preferred, formats=formats
     )

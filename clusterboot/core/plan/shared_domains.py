@@ -65,11 +65,13 @@ def rebalance_hint(
     """
     sharing_after = _replicas_sharing(domain, topology, after)
     sharing_before = _replicas_sharing(domain, topology, before)
-    is_improvement = len(sharing_after) < len(sharing_before)
-    if not is_improvement:
-        return ""
-    which = "some of them" if sharing_after else "them"
-    return f"run '{REBALANCE}' to separate {which}"
+    if len(sharing_after) < len(sharing_before):
+        which = "some of them" if sharing_after else "them"
+        return f"run '{REBALANCE}' to separate {which}"
+    staying = topology.without_leaving
+    if _cannot_be_better(domain, staying, after) and not _cannot_be_better(domain, staying, before):
+        return f"run '{REBALANCE}' to spread each shard over as many {domain}s as these nodes allow"
+    return ""
 
 
 def host_by_node(topology: Topology) -> dict[str, str]:
@@ -139,7 +141,7 @@ def _unpin_hint(
         return None
     primaries = [node for node in topology.nodes if node.name not in primary_of]
     # Each replica's primary after a rebalance in which no replica is pinned.
-    best_primary_of = improved_pairs(pairs, primaries, fixed=Counter(), formats=formats)
+    best_primary_of = improved_pairs(pairs, primaries, fixed={}, formats=formats)
     moved = [node for node in pinned if best_primary_of[node.name] != primary_of[node.name]]
     if not moved or _replicas_sharing(domain, topology, best_primary_of):
         return None

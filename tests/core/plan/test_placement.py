@@ -1,11 +1,10 @@
-"""Placement: what each file produces, what pins force, and how close to optimal the spreading is."""
+"""Placement: what each file produces, and what pins force."""
 
 from __future__ import annotations
 
 import random
 from collections import Counter
 from collections.abc import Mapping
-from itertools import product
 
 import pytest
 from hypothesis import given
@@ -13,7 +12,6 @@ from hypothesis import strategies as st
 
 from clusterboot.base.slots import ALL_SLOTS, SLOT_COUNT, union
 from clusterboot.core.plan.placement import Place, place_nodes, primary_count
-from clusterboot.core.plan.spread import assign_replicas, closeness
 from clusterboot.topology import Topology
 from tests.core.plan.samples import described, topologies, zoned
 from tests.harness.problem_cases import sections, shown
@@ -155,36 +153,6 @@ def test_pins_are_never_changed(top: Topology, chance: random.Random) -> None:
     assert {name: placement.places[name] for name in pins} == pins
     assert placement.slots == ALL_SLOTS
     assert all(placement.places[name].role == "replica" for name in gone)
-
-
-@pytest.mark.parametrize("seed", range(4))
-@pytest.mark.parametrize("grown", [False, True])
-def test_replicas_are_as_far_from_their_primaries_as_possible(seed: int, *, grown: bool) -> None:
-    """Compared with every possible placement. As in real life, each host is in one zone.
-
-    If some primaries already have replicas, one pair in a thousand clusters may share a zone.
-    """
-    worse = 0
-    chance = random.Random(seed)
-    for _ in range(60):
-        places = [("x", "1"), ("x", "2"), ("y", "3"), ("y", "4"), ("z", "5")]
-        if chance.random() < 0.3:
-            places = [(None, host) for _, host in places]
-        chosen = [chance.choice(places[: chance.randint(1, 5)]) for _ in range(chance.randint(2, 7))]
-        nodes = [node(f"n{index}", zone=zone, host=host) for index, (zone, host) in enumerate(chosen)]
-        count = chance.randint(1, len(nodes) - 1)
-        primaries, replicas = nodes[:count], nodes[count:]
-        have = {primary.name: chance.choice([0, 0, 0, 1, 2]) if grown else 0 for primary in primaries}
-        best = min(
-            sum(closeness(head, replica) for head, replica in zip(heads, replicas, strict=True))
-            for heads in product(primaries, repeat=len(replicas))
-            if dealt_evenly(have, {head.name: have[head.name] + heads.count(head) for head in primaries})
-        )
-        primary_of = assign_replicas(replicas, primaries, have, {})
-        by_name = {listed.name: listed for listed in nodes}
-        assert dealt_evenly(have, Counter(have) + Counter(primary_of.values()))
-        worse += sum(closeness(by_name[head], by_name[name]) for name, head in primary_of.items()) - best
-    assert worse <= (2 if grown else 0)
 
 
 HERE = Topology(tuple(node(name, host="127.0.0.1") for name in "abcdef"), replicas=1)

@@ -1,4 +1,4 @@
-"""`up --rebalance` leaves a cluster that survives the loss of any zone. Each zone has two servers."""
+"""`up` and `up --rebalance` leave a cluster that survives the loss of any zone."""
 
 from __future__ import annotations
 
@@ -123,3 +123,46 @@ def test_a_takeover_gives_no_shard_to_a_new_zone_that_would_reject_the_applicati
             eight.ok(index, "ACL", "SETUSER", *APP)
         run("up", file, "--rebalance", *take_over)
     assert len({ZONES[index] for index in primaries(eight, asked=0)}) == 3
+
+
+def entries(nodes, key, values):
+    pairs = zip(nodes.ports, values, strict=True)
+    return [{"host": "127.0.0.1", "port": port, key: value} for port, value in pairs]
+
+
+def zones_by_shard(nodes, zones):
+    zone_of = dict(zip(nodes.addresses, zones, strict=True))
+    members = [(shard.address, *shard.replicas) for shard in shards(nodes.addresses[0])]
+    return ["".join(sorted(zone_of[address] for address in shard)) for shard in members]
+
+
+def test_up_gives_every_shard_of_eighteen_nodes_three_zones(start):
+    nodes = start(18, extra=QUICK)
+    file = nodes.file(nodes=entries(nodes, "zone", "abc" * 6), replicas=2)
+    run("up", file)
+    assert zones_by_shard(nodes, "abc" * 6) == ["abc"] * 6
+    fail_over = next(shard.replicas[0] for shard in shards(nodes.addresses[0]))
+    nodes.ok(nodes.addresses.index(fail_over), "CLUSTER", "FAILOVER")
+    nodes.until(lambda: nodes.addresses.index(fail_over) in primaries(nodes), "the replica takes over")
+    wait_ready(nodes.addresses)
+    run("up", file, "--rebalance", "--dry-run", "--exit-code")
+
+
+def test_one_rebalance_separates_replicas_that_share_a_zone(start):
+    nodes = start(9, extra=QUICK)
+    zones = "abc" * 3
+    a, b, c = nodes.addresses[:3]
+    pinned = entries(nodes, "replica_of", [c, a, b] * 3)[3:]
+    run("up", nodes.file(nodes=[a, b, c, *pinned]))
+    fill(nodes, 0, range(10), KEYS)
+    file = nodes.file(nodes=entries(nodes, "zone", zones), replicas=2)
+    assert run("up", file, "-o", "json").json()["changed"] is False
+    assert sorted(zones_by_shard(nodes, zones)) == ["aac", "abb", "bcc"]
+    run("status", file, "--strict")
+    run("up", file, "--rebalance", "--dry-run", "--exit-code", exit=6)
+
+    steps = run("up", file, "--rebalance", "-o", "json").json()["steps"]
+    assert [step["kind"] for step in steps] == ["replicate"] * 3
+    assert zones_by_shard(nodes, zones) == ["abc"] * 3
+    assert sorted(nodes.ok(index, "DBSIZE") for index in range(9)) == [0] * 6 + [KEYS] * 3
+    run("up", file, "--rebalance", "--dry-run", "--exit-code")
