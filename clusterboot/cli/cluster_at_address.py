@@ -34,6 +34,8 @@ class ClusterAtAddress:
         fleet.add(self.seed)
         answers = await discover(self.seed, fleet, seconds, wait=wait, report=report)
         described = describe_cluster(answers, await read_local_ips(fleet, answers))
+        # Only a file can ask for a mesh without slots.
+        described = described._replace(slots="auto")
         # Build the topology that 'init --from' would write, so that the usual topology rules apply and hints
         # can name the password variable.
         auth = self.seed.auth

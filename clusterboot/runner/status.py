@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from clusterboot.base.command_lines import STATUS, UP
 from clusterboot.core.status import status
 from clusterboot.disk import records
 from clusterboot.runner.access import Access, open_fleet
@@ -11,9 +12,15 @@ from clusterboot.runner.access import Access, open_fleet
 if TYPE_CHECKING:
     from clusterboot.core.results import StatusResult
     from clusterboot.core.status import Rediscover
+    from clusterboot.errors import Problem
     from clusterboot.events import Reporter
     from clusterboot.wire.client import Fleet
     from clusterboot.wire.traffic import OnExchange
+
+_MESH_HINT = (
+    f"'{UP}' assigns the slots. First delete 'slots: none' from that file, and set 'replicas' if you want "
+    f"any. If you want only a mesh, keep 'slots: none' and run '{STATUS}'"
+)
 
 
 class StatusReader:
@@ -63,5 +70,13 @@ class StatusReader:
             rediscover=self._rediscover,
         )
         reasons = self.access.with_heal_advice(result.verdict.reasons)
+        is_by_address = self._rediscover is not None
+        if is_by_address and not any(node.slots for node in result.nodes):
+            reasons = tuple(_with_mesh_hint(reason) for reason in reasons)
         verdict = result.verdict._replace(reasons=reasons)
         return result._replace(verdict=verdict, warnings=(*result.warnings, *self.access.warnings))
+
+
+def _with_mesh_hint(reason: Problem) -> Problem:
+    """Replace the advice to run `up`, which would assign no slots with the file from `init --from`."""
+    return reason.with_hint(_MESH_HINT) if UP in reason.commands else reason

@@ -110,3 +110,25 @@ def test_a_wrong_password_ends_the_wait(start: Start) -> None:
     node = start(1, password="right")
     words = ("status", node.addresses[0], "--password-env", "PW", "--wait", "3600", "-o", "json")
     assert run(*words, env={"PW": "wrong"}, exit=5).codes() == ["wrong-password"]
+
+
+def test_by_address_a_mesh_without_slots_is_not_ready_until_the_hint_is_followed(start: Start) -> None:
+    three = start(3, node_timeout=2000)
+    run("up", three.file("mesh.yaml"), "--meet-only")
+    address = three.addresses[0]
+    [reason] = run("status", address, "--wait", "1", "-o", "json", exit=4).json()["reasons"]
+    assert (reason["code"], reason["commands"]) == ("slots-missing", [])
+    assert reason["hint"] == (
+        "'clusterboot up TOPOLOGY' assigns the slots. First delete 'slots: none' from that file, and set "
+        "'replicas' if you want any. If you want only a mesh, keep 'slots: none' and run "
+        "'clusterboot status TOPOLOGY'"
+    )
+    assert run("status", address, "--check", exit=2).out.startswith("CRITICAL: 16,384 slots not served")
+    assert "slots: none" not in run("status", three.file(), exit=4).out, "this file has no such line"
+
+    file = three.folder / "found.yaml"
+    run("init", file, "--from", address)
+    run("status", file, "--strict")
+    file.write_text(file.read_text().replace("slots: none\n", ""))
+    run("up", file)
+    run("status", address, "--strict")
