@@ -131,13 +131,30 @@ def addresses_to_probe(redirects: Sequence[Redirect]) -> set[Endpoint]:
     return {suspect.address for suspect in suspects if not _evident_fault(suspect, redirects)}
 
 
+def former_addresses(redirects: Sequence[Redirect], direct: Collection[str]) -> dict[str, Endpoint]:
+    """Return, by node, an address that only the node itself lists. For `direct`, see `address_warnings`.
+
+    It is the node's former address, or a second one that still works, such as Debian's 127.0.1.1.
+    """
+    addresses = {}
+    for redirect in redirects:
+        knows_own_address = bool(redirect.address.host)  # a new node learns it from the first ping
+        if knows_own_address and _has_former_address(redirect, direct):
+            addresses[redirect.node.name] = redirect.address
+    return addresses
+
+
 def address_warnings(
-    redirects: Sequence[Redirect], reachable: Collection[Endpoint], direct: Collection[str]
+    redirects: Sequence[Redirect],
+    reachable: Collection[Endpoint],
+    direct: Collection[str],
+    taken: Collection[Endpoint] = (),
 ) -> Iterator[Problem]:
     """Yield a warning for each kind of address that clients cannot use.
 
     `reachable` has the addresses from `addresses_to_probe` that accepted a connection. `direct` has the nodes
-    that clusterboot reached at an address of their own, without NAT or a tunnel.
+    that clusterboot reached at an address of their own, without NAT or a tunnel. `taken` has the
+    `former_addresses` that lead to another server.
     """
     suspects_by_fault: dict[str, list[Redirect]] = {}
     suspects = [redirect for redirect in redirects if redirect.is_suspect]
@@ -145,6 +162,8 @@ def address_warnings(
         fault = _evident_fault(suspect, redirects)
         if not fault and suspect.address not in reachable:
             fault = "which this machine cannot reach"
+        if not fault and suspect.address in taken:
+            fault = "where another server answers"
         if fault:
             suspects_by_fault.setdefault(fault, []).append(suspect)
     for fault, group in suspects_by_fault.items():

@@ -11,8 +11,9 @@ from clusterboot.base.x509 import Certificate
 from clusterboot.core.application import addresses
 from clusterboot.core.application.certificates import client_expiry_warnings, expiry_warnings
 from clusterboot.core.application.families import mixed_family_warnings
+from clusterboot.core.control.other_run import with_many_clients
 from clusterboot.core.nodes.views import Views, to_int
-from clusterboot.core.observe.local_addresses import read_local_addresses
+from clusterboot.core.observe.local_addresses import reached_directly, taken_by_others
 from clusterboot.core.observe.look import look_at
 from clusterboot.core.observe.reachable import MAX_PROBES, PROBE_SECONDS, reachable_among
 from clusterboot.errors import Kind, Problem, warning
@@ -65,11 +66,14 @@ async def _address_warnings(fleet: Asker, topology: Topology, views: Views, chai
         redirects = [redirect for redirect in redirects if not redirect.is_plaintext]
     reachable = await reachable_among(list(addresses.addresses_to_probe(redirects)))
     dialed = {redirect.node.name: redirect.reached for redirect in redirects if redirect.is_suspect}
-    local_addresses = await read_local_addresses(fleet, dialed)
-    direct = {name for name, address in local_addresses.items() if address == dialed[name]}
+    direct = await reached_directly(fleet, dialed)
+    former = addresses.former_addresses(redirects, direct)
+    spared = with_many_clients(views)
+    in_doubt = {name: former[name] for name in former if former[name] in reachable and name not in spared}
+    taken = await taken_by_others(fleet, in_doubt)
     hosts = [(redirect.node.name, redirect.address.host) for redirect in redirects]
     return [
-        *addresses.address_warnings(redirects, reachable, direct),
+        *addresses.address_warnings(redirects, reachable, direct, taken),
         *mixed_family_warnings(hosts, views),
         *tls_warnings,
     ]

@@ -10,7 +10,7 @@ from clusterboot.base.addresses import Endpoint, is_loopback_address
 from clusterboot.base.command_lines import UP
 from clusterboot.core.goal.describe import Answers
 from clusterboot.core.nodes.views import Peer, View
-from clusterboot.core.observe.local_addresses import read_local_addresses
+from clusterboot.core.observe.local_addresses import reached_directly, read_local_addresses
 from clusterboot.core.observe.look import end_of_waiting, look_at
 from clusterboot.errors import NodeFailed, Problem
 from clusterboot.events import Note, Reporter
@@ -37,9 +37,31 @@ async def discover(
         hint = f"to form one, write a topology file with 'clusterboot init {shlex.quote(seed.address)}', "
         hint += f"then run '{UP}'"
         raise NodeFailed.of("no-cluster", message, node=seed.name, hint=hint)
-    answers, _silent = await reach_members(fleet, seed.host, [seed_view], until=until)
+    if await _may_list_former_address(seed, seed_view, fleet):
+        answers = await _reach_peers_first(seed, seed_view, fleet, until)
+    else:
+        answers, _silent = await reach_members(fleet, seed.host, [seed_view], until=until)
     # Include the seed itself, because it may be reachable only at the address that was given.
     return {seed_view.id: (Endpoint(seed.host, seed.port), seed_view), **answers}
+
+
+async def _may_list_former_address(seed: Node, view: View, fleet: Asker) -> bool:
+    """Whether the seed lists itself at another address than where it was reached, and NAT is not why."""
+    if view.me.ip == view.ip:
+        return False
+    return seed.name in await reached_directly(fleet, {seed.name: Endpoint(view.ip, seed.port)})
+
+
+async def _reach_peers_first(seed: Node, view: View, fleet: Asker, until: float) -> Answers:
+    """Return the members that answer, and try the seed where its peers list it.
+
+    If another server has the seed's former address, trying that address would give it the password.
+    """
+    peers, silent = await reach_members(fleet, seed.host, [view], skipped={view.id}, until=until)
+    views = [view, *(peer_view for _, peer_view in peers.values())]  # a later view's lines take precedence
+    tried = peers.keys() | silent.keys()
+    rest, _silent = await reach_members(fleet, seed.host, views, skipped=tried, until=until)
+    return {**peers, **rest}
 
 
 async def _wait_for_slots(name: str, fleet: Asker, until: float, wait: float, report: Reporter) -> View:

@@ -9,6 +9,7 @@
     revert      set the timers back to their original values
     stages*     fail over, reassign replicas, move slots with their keys, and remove retiring nodes; if a node
                 crashes along the way, wait until the node returns or its replica takes over
+    meet back   if a node has rejoined at a new address but still lists its former one, send it a MEET
 
     * only with --rebalance, on a live cluster
 
@@ -32,6 +33,7 @@ from clusterboot.core.up.first_goal import first_goal
 from clusterboot.core.up.for_clients import warn_about_access
 from clusterboot.core.up.form import form
 from clusterboot.core.up.request import UpRequest
+from clusterboot.core.up.return_meets import return_meets
 from clusterboot.core.up.run import Run, UpHooks, Work, adopt_lowered, poll_goal
 from clusterboot.events import Phase
 
@@ -53,8 +55,10 @@ async def up(request: UpRequest, hooks: type[UpHooks] = UpHooks) -> UpResult:
             from clusterboot.core.up.pending_saves import save_keepers
 
             goal = await save_keepers(run, goal)
-        while work := next_work(run, goal):
-            goal = await work(goal)
+        goal = await _do_all_work(run, goal)
+        if await return_meets(run, goal.views):
+            goal = await poll_goal(run)
+            goal = await _do_all_work(run, goal)  # waits for the handshakes
         await warn_about_access(run, goal)
         return await final_result(run, goal)
 
@@ -90,6 +94,12 @@ async def start_run(request: UpRequest, hooks: type[UpHooks], *, dry_run: bool =
         except BaseException:
             run.warn(run.boost.warnings)
             raise
+
+
+async def _do_all_work(run: Run, goal: Goal) -> Goal:
+    while work := next_work(run, goal):
+        goal = await work(goal)
+    return goal
 
 
 def next_work(run: Run, goal: Goal) -> Work | None:

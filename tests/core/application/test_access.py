@@ -7,7 +7,12 @@ from dataclasses import replace
 import pytest
 
 from clusterboot.base.x509 import Certificate
-from clusterboot.core.application.addresses import address_warnings, addresses_to_probe, find_redirects
+from clusterboot.core.application.addresses import (
+    address_warnings,
+    addresses_to_probe,
+    find_redirects,
+    former_addresses,
+)
 from clusterboot.core.application.certificates import expiry_warnings
 from clusterboot.core.nodes.views import Views
 from clusterboot.topology import Announce
@@ -71,6 +76,17 @@ def test_a_meet_is_advised_only_where_it_helps_and_never_from_a_node_outside_the
     peers = (peer._replace(ip="172.17.0.2") if peer.myself else peer for peer in views["b"].peers)
     [problem] = check(views.with_views({"b": replace(views["b"], peers=tuple(peers))}))
     assert problem.commands == ("clusterboot call TOPOLOGY --node c -- CLUSTER MEET 10.0.0.1 7002",)
+
+
+def test_only_an_address_that_a_meet_would_replace_is_a_former_one():
+    def former(views, direct="abcdef"):
+        return former_addresses(find_redirects(SIX, views), direct)
+
+    stale = listing("b", ip="172.17.0.2")
+    assert former(stale) == {"b": ("172.17.0.2", 7002)}
+    assert former(stale, direct="") == {}
+    assert former(listing("bf", ip="172.17.0.2")) == {}
+    assert former(listing("b", ip="")) == {}, "or the hub of a fresh cluster could get a MEET"
 
 
 def test_no_command_announces_an_address_at_which_the_bus_would_break():

@@ -20,14 +20,21 @@ from tests.models.world import Server, World
 
 
 class Places:
-    """The servers that answer, by address; `added` has the addresses that were asked, in order."""
+    """The servers that answer, by address; `added` has the addresses that were asked, in order.
 
-    def __init__(self, views: Views) -> None:
+    `local_address` is where the seed has accepted the connection, if it says so.
+    """
+
+    def __init__(self, views: Views, local_address: str = "") -> None:
         self.views = views
+        self.local_address = local_address
         self.added: list[str] = []
 
     def add(self, node: Node) -> None:
         self.added.append(node.name)
+
+    async def ask(self, _name, _command):
+        return [f"id=3 laddr={self.local_address} fd=8"]
 
     async def look_at(self, _: object, names: Iterable[str], *__: object, **___: object) -> Look:
         names = list(names)
@@ -80,6 +87,18 @@ def test_no_other_server_gets_the_password_at_the_given_host(monkeypatch: pytest
     places = Places({"10.0.0.1:7001": a, "10.0.0.1:7002": b})
     assert discovered(places, monkeypatch, "10.0.0.1:7001") == {"1": "10.0.0.1:7001"}
     assert places.added == ["10.0.0.1:7001", "10.0.0.2:7002"]
+
+
+@pytest.mark.parametrize(("has_peer", "asked"), [(True, "10.0.0.1:7001"), (False, "10.0.0.9:7001")])
+def test_the_seeds_former_address_is_tried_only_if_no_peer_answers(monkeypatch, has_peer, asked):
+    a, b = two().views().values()
+    a = replace(a, peers=tuple(peer._replace(ip="10.0.0.9") if peer.myself else peer for peer in a.peers))
+    servers = {"moved:7001": a, "10.0.0.1:7001": a, "10.0.0.9:7001": a}
+    if has_peer:
+        servers["10.0.0.2:7002"] = b
+    places = Places(servers, local_address="10.0.0.1:7001")
+    assert discovered(places, monkeypatch, "moved:7001")["1"] == asked
+    assert ("10.0.0.9:7001" in places.added) == (not has_peer)
 
 
 def test_a_member_that_only_another_member_knows_is_found_too(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,0 +1,31 @@
+"""Corrects the nodes that have rejoined at a new address, but still send clients to their former one.
+
+The sender of a MEET tells the receiver both new addresses. But the sender learns its own address only from a
+MEET that it receives, and the first node receives none.
+"""
+
+from __future__ import annotations
+
+from clusterboot.core.application.addresses import find_redirects, former_addresses
+from clusterboot.core.nodes.views import Views
+from clusterboot.core.observe.local_addresses import reached_directly
+from clusterboot.core.plan.steps import Meet
+from clusterboot.core.up.extra_meets import one_sided_meets
+from clusterboot.core.up.run import Run
+
+
+async def return_meets(run: Run, views: Views) -> bool:
+    """Send a MEET back to each node that has sent one and lists its former address. True if there was any.
+
+    No other nodes take part, because a MEET erases the trace of a restart (`restarted_recently`).
+    """
+    steps = (done.step for done in run.actor.done)
+    receiver_of = {step.node: step.peer for step in steps if isinstance(step, Meet) and step.peer in views}
+    if not receiver_of or not run.topology.extra_meets:
+        return False
+    redirects = find_redirects(run.topology, views)
+    suspects = [suspect for suspect in redirects if suspect.correct_peer and suspect.node.name in receiver_of]
+    direct = await reached_directly(run.fleet, {suspect.node.name: suspect.reached for suspect in suspects})
+    pairs = [(name, receiver_of[name]) for name in former_addresses(suspects, direct)]
+    await run.actor.send(one_sided_meets(run.topology, views, pairs), views, extra=True)
+    return bool(pairs)
