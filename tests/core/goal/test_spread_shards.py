@@ -21,7 +21,7 @@ from tests.core.plan.layouts import (
 from tests.core.plan.samples import zoned
 from tests.models.world import fresh
 
-SIZES = [9, pytest.param(24, marks=pytest.mark.slow)]
+SIZES = [8, pytest.param(24, marks=pytest.mark.slow)]
 
 
 def cluster(top, shards):
@@ -92,17 +92,20 @@ def test_runs_that_are_killed_after_each_move_reach_the_best_layout_too(most_nod
         ("x y z " * 3, 2, "aeh bfi cdg", 3),
         ("x y z " * 6, 2, "ahk bil cgj dnq eor fmp", 6),
         # The first shard could swap with the second, but a swap with the third corrects both.
-        ("x y y z x y x z z", 2, "abc def ghi", 2),
+        ("x y y x w z x z z", 2, "abc def ghi", 2),
         # A shard that is all in one zone takes the extra replica of another shard.
         ("x x y x z x y", 1, "ab cd efg", 1),
+        # A shard with too many replicas gives up the one that suits both shards.
+        ("x y z x y z", 2, "ab cdef", 1),
         # A replica in its primary's zone stays, if some shard must have two nodes there.
         ("x x y y y x x y x", 2, "abc def ghi", 0),
     ],
 )
-def test_a_rebalance_syncs_no_more_replicas_than_it_must(zones, replicas, shards, syncs):
+@pytest.mark.parametrize("cut_off", [False, True])
+def test_a_rebalance_syncs_no_more_replicas_than_it_must(zones, replicas, shards, syncs, cut_off):
     top = zoned(zones, replicas=replicas)
     world = cluster(top, shards.split())
-    assert len(moved_replicas(live(world, top))) == syncs
+    assert len(moved_replicas(live(world, top, cut_off=cut_off))) == syncs
     assert unevenly_shared(live_shards(top, world)) == set()
     assert needlessly_in_one_place(live_shards(top, world)) == 0
 
