@@ -137,7 +137,8 @@ def zones_by_shard(nodes, zones):
 
 
 def test_up_gives_every_shard_of_eighteen_nodes_three_zones(start):
-    nodes = start(18, extra=QUICK)
+    # After the failover, a server may take the new primary for one without replicas, and migrate to it.
+    nodes = start(18, extra=[*QUICK, "--cluster-allow-replica-migration", "no"])
     file = nodes.file(nodes=entries(nodes, "zone", "abc" * 6), replicas=2)
     run("up", file)
     assert zones_by_shard(nodes, "abc" * 6) == ["abc"] * 6
