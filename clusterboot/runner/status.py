@@ -18,8 +18,8 @@ if TYPE_CHECKING:
     from clusterboot.wire.traffic import OnExchange
 
 _MESH_HINT = (
-    f"'{UP}' assigns the slots. First delete 'slots: none' from that file, and set 'replicas' if you want "
-    f"any. If you want only a mesh, keep 'slots: none' and run '{STATUS}'"
+    f"delete 'slots: none' from TOPOLOGY, set 'replicas' there if you want any, and run '{UP}', which "
+    f"assigns the slots. If you want only a mesh, keep 'slots: none' and run '{STATUS}'"
 )
 
 

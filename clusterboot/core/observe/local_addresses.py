@@ -10,7 +10,7 @@ from contextlib import suppress
 from clusterboot.base.addresses import Endpoint
 from clusterboot.core.observe.reachable import MAX_PROBES, PROBE_SECONDS
 from clusterboot.errors import NodeFailed
-from clusterboot.wire.ask import Asker, as_text, ask_all
+from clusterboot.wire.ask import Asker, as_text, ask_all, with_distance
 from clusterboot.wire.replies import FilteredCommand, Rejected
 
 # Seconds for a node to accept a connection that it has not listed yet.
@@ -57,7 +57,7 @@ async def taken_by_others(fleet: Asker, addresses: Mapping[str, Endpoint]) -> se
 
 
 async def _leads_elsewhere(fleet: Asker, name: str, address: Endpoint) -> bool:
-    async with asyncio.timeout(PROBE_SECONDS):
+    async with asyncio.timeout(with_distance(fleet, PROBE_SECONDS)):
         _, writer = await asyncio.open_connection(address.host, address.port)
     try:
         if not await _lacks_client_at(fleet, name, address):

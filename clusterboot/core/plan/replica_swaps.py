@@ -82,7 +82,10 @@ def swap_for_distance(shards: Collection[Shard], formats: RdbFormats) -> None:
 
 
 def _best_swap(shard: Shard, shards: Collection[Shard], formats: RdbFormats) -> _Swap | None:
-    """Return the swap that lowers the cost most, because it takes full syncs. Any that takes none will do."""
+    """Return a swap that lowers the cost.
+
+    Full syncs are expensive, so this is the best swap, unless an earlier one needs no further sync.
+    """
     best = None
     lowest_cost = _NO_CHANGE
     for swap in _promising_swaps(shard, shards):

@@ -9,7 +9,7 @@
     revert      set the timers back to their original values
     stages*     fail over, reassign replicas, move slots with their keys, and remove retiring nodes; if a node
                 crashes along the way, wait until the node returns or its replica takes over
-    meet back   if a node has rejoined at a new address but still lists its former one, send it a MEET
+    addresses   if a node has rejoined at a new address but still lists its former one, send it a MEET
 
     * only with --rebalance, on a live cluster
 
@@ -32,8 +32,8 @@ from clusterboot.core.up.final_result import add_outcome, final_error, final_res
 from clusterboot.core.up.first_goal import first_goal
 from clusterboot.core.up.for_clients import warn_about_access
 from clusterboot.core.up.form import form
+from clusterboot.core.up.moved_nodes import send_meets_back
 from clusterboot.core.up.request import UpRequest
-from clusterboot.core.up.return_meets import return_meets
 from clusterboot.core.up.run import Run, UpHooks, Work, adopt_lowered, poll_goal
 from clusterboot.events import Phase
 
@@ -56,7 +56,7 @@ async def up(request: UpRequest, hooks: type[UpHooks] = UpHooks) -> UpResult:
 
             goal = await save_keepers(run, goal)
         goal = await _do_all_work(run, goal)
-        if await return_meets(run, goal.views):
+        if await send_meets_back(run, goal.views):
             goal = await poll_goal(run)
             goal = await _do_all_work(run, goal)  # waits for the handshakes
         await warn_about_access(run, goal)

@@ -119,9 +119,9 @@ def test_by_address_a_mesh_without_slots_is_not_ready_until_the_hint_is_followed
     [reason] = run("status", address, "--wait", "1", "-o", "json", exit=4).json()["reasons"]
     assert (reason["code"], reason["commands"]) == ("slots-missing", [])
     assert reason["hint"] == (
-        "'clusterboot up TOPOLOGY' assigns the slots. First delete 'slots: none' from that file, and set "
-        "'replicas' if you want any. If you want only a mesh, keep 'slots: none' and run "
-        "'clusterboot status TOPOLOGY'"
+        "delete 'slots: none' from TOPOLOGY, set 'replicas' there if you want any, and run "
+        "'clusterboot up TOPOLOGY', which assigns the slots. If you want only a mesh, keep 'slots: none' and "
+        "run 'clusterboot status TOPOLOGY'"
     )
     assert run("status", address, "--check", exit=2).out.startswith("CRITICAL: 16,384 slots not served")
     assert "slots: none" not in run("status", three.file(), exit=4).out, "this file has no such line"

@@ -1,7 +1,7 @@
 """Corrects the nodes that have rejoined at a new address, but still send clients to their former one.
 
-The sender of a MEET tells the receiver both new addresses. But the sender learns its own address only from a
-MEET that it receives, and the first node receives none.
+A node learns its own new address only from a MEET that it receives. The first node sends MEETs, but receives
+none.
 """
 
 from __future__ import annotations
@@ -14,8 +14,8 @@ from clusterboot.core.up.extra_meets import one_sided_meets
 from clusterboot.core.up.run import Run
 
 
-async def return_meets(run: Run, views: Views) -> bool:
-    """Send a MEET back to each node that has sent one and lists its former address. True if there was any.
+async def send_meets_back(run: Run, views: Views) -> bool:
+    """Send a MEET back to each node that sent one and lists its former address. Return True if any does.
 
     No other nodes take part, because a MEET erases the trace of a restart (`restarted_recently`).
     """
