@@ -65,12 +65,13 @@ async def _heal(cluster: LocalCluster, _: Fault, deadline: Deadline) -> None:
     """Bring back every server, close all open slots, and return once the cluster is Ready."""
     fleet = cluster.fleet
     servers = cluster.servers
+    look = await cluster.look()
+    # Read the states only after the look, because a signal that the test has just sent takes effect later.
     states = server_states(servers)
     paused = [servers[name] for name in servers if states[name] == "paused"]
     stopped = [servers[name] for name in servers if states[name] == "stopped"]
     for server in stopped:
         server.check_ports()
-    look = await cluster.look([name for name in servers if states[name] == "running"])
     for name, problem in look.away.items():
         if problem.cause is Cause.BUSY:
             await fleet.ask(name, ("SCRIPT", "KILL"), ("FUNCTION", "KILL"))

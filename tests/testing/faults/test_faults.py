@@ -14,6 +14,7 @@ import redis
 
 import clusterboot
 from clusterboot.base.slots import slot_of
+from clusterboot.testing.faults import cluster as fault_cluster
 from clusterboot.testing.faults import outages
 from tests.conftest import need
 from tests.harness.cli import run
@@ -355,6 +356,23 @@ def test_heal_undoes_what_a_test_has_done_with_commands_of_its_own(start):
     os.kill(pid_of(primary.address), signal.SIGSTOP)
     cluster.heal()
     assert read(cluster) == KEYS
+
+
+@pytest.mark.about("clusterboot")
+def test_heal_resumes_a_server_whose_signal_takes_effect_late(start, monkeypatch):
+    cluster = start()
+    fill(cluster)
+    pending = [pid_of(cluster.primary_of("key:1"))]
+    survey = fault_cluster.survey
+
+    def survey_after_the_signal(*arguments):
+        if pending:
+            os.kill(pending.pop(), signal.SIGSTOP)
+        return survey(*arguments)
+
+    monkeypatch.setattr(fault_cluster, "survey", survey_after_the_signal)
+    cluster.heal()
+    assert (pending, read(cluster)) == ([], KEYS)
 
 
 @pytest.mark.about("clusterboot")
