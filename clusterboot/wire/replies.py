@@ -83,7 +83,8 @@ _KNOWN_ERRORS = {
     "command-unavailable": (
         r"(?i)ERR unknown (sub)?command",
         "{node} does not recognize {command}. The command was renamed or disabled, as on managed services.",
-        "remove the rename-command setting on the node; managed services form their own clusters",
+        "remove the rename-command setting on the node. If it gives a secret name, first stop using that "
+        "name, and rewrite any AOF. Managed services form their own clusters",
     ),
     "out-of-memory": (
         r"OOM\b",

@@ -46,6 +46,7 @@ from clusterboot.core.safety.ownerless_slots import ownerless_slots_problem
 from clusterboot.errors import Problem, Refused, error_from, raise_problems
 from clusterboot.events import StepDone
 from clusterboot.resize.moves.conflicting_values import Warn
+from clusterboot.resize.moves.disabled_del import disabled_del_refusals
 from clusterboot.resize.moves.job_kinds import cancel_jobs
 from clusterboot.resize.moves.merge import nodes_to_merge
 from clusterboot.resize.moves.move import Mover
@@ -103,6 +104,8 @@ async def finish_slots(
     key_counts_by_node = await _count_unsettled_keys(fleet, views, unserved_keys)
     todo = plan_settlement(views, key_counts_by_node, mover.merge.nodes)
     raise_problems(todo.problems)
+    senders = [move.node for move in todo.moves] + [leftover.node for leftover in todo.leftovers]
+    raise_problems(await disabled_del_refusals(fleet, senders, views))
     slots_with_keys: list[int] = []
     for counts_by_slot in key_counts_by_node.values():
         slots_with_keys += counts_by_slot.keys()

@@ -20,10 +20,11 @@ from clusterboot.core.keys.node_keys import count_keys, select_rejection
 from clusterboot.core.nodes.versions import MoveMethod, move_version_refusal, non_atomic_reason
 from clusterboot.core.nodes.views import View, Views
 from clusterboot.core.plan.contents import SlotUsage
-from clusterboot.core.plan.steps import MoveSlots
+from clusterboot.core.plan.steps import MoveSlots, Replicate
 from clusterboot.core.results import PlannedMove
 from clusterboot.core.safety.preflight import databases_needed, describe_databases, missing_databases
 from clusterboot.errors import NodeFailed, Problem, error_from, node_problem, refusal
+from clusterboot.resize.moves.disabled_del import disabled_del_refusals
 from clusterboot.resize.moves.risks import read_risk, risk_warning
 from clusterboot.resize.moves.target_memory import memory_refusals
 from clusterboot.wire.ask import Asker
@@ -78,9 +79,16 @@ _LOGIN_TESTS: tuple[Command, ...] = (("CLUSTER", "SYNCSLOTS", "x"), ("SELECT", "
 
 
 async def measure_moves(
-    fleet: Asker, steps: Sequence[MoveSlots], views: Views, contents: SlotUsage | None = None
+    fleet: Asker,
+    steps: Sequence[MoveSlots],
+    views: Views,
+    contents: SlotUsage | None = None,
+    attaching: Sequence[Replicate] = (),
 ) -> tuple[PlannedMove, ...]:
-    """Return what each step would move, and how. `contents` has the contents of the slots, if known.
+    """Return what each step would move, and how.
+
+    `contents` has the contents of the slots, if known. `attaching` has the replicas that the run has yet to
+    attach.
 
     Raises Refused with all problems that forbid any of the steps. Raises NodeFailed instead if a node does
     not answer or rejects a required command.
@@ -107,6 +115,7 @@ async def measure_moves(
             login_problem = await job_login_problem(fleet, source, target)
             if login_problem:
                 denied.append(login_problem)
+        problems += await disabled_del_refusals(fleet, (step.node for step in steps), views, attaching)
         problems += await _database_refusals(fleet, pairs, views)
         slots_by_source = {name: _outgoing_slots(steps, name) for name, _target in pair_names}
         # Query the slots' current owner. A source may still be a replica that takes over before the move.

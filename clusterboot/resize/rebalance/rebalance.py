@@ -244,7 +244,10 @@ class Rebalance(UpHooks):
             detaches = _detach_steps(chain(*goal.stages))
             detached = {step.node: without_keys(goal.views[step.node]) for step in detaches}
             views_after_detach = views.with_views(detached)
-            self.planned_moves = await measure_moves(run.fleet, moves, views_after_detach, self.contents)
+            attaching = _replicate_steps(goal.full_plan.steps)
+            self.planned_moves = await measure_moves(
+                run.fleet, moves, views_after_detach, self.contents, attaching
+            )
             if run.dry_run:  # a real run copies what it can, and warns only about the rest
                 run.warn([move.warning for move in self.planned_moves if move.warning])
         if goal.stages:
