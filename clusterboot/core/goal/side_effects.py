@@ -11,9 +11,6 @@ from clusterboot.base.wording import count_of, join_few, with_verb
 from clusterboot.core.application.odd_nodes import less_protected
 from clusterboot.core.application.settings import PERSISTENCE_CAUTION, THEN_IN_FILES
 from clusterboot.core.goal.forecast import apply_steps
-from clusterboot.core.goal.majority import original_primaries
-from clusterboot.core.nodes.replication_history import was_promoted
-from clusterboot.core.nodes.versions import mixed_formats
 from clusterboot.core.nodes.views import Views, group_pairs
 from clusterboot.core.plan.placement import Places
 from clusterboot.core.plan.steps import Replicate, Step
@@ -25,16 +22,16 @@ _MIN_REPLICAS = "min-replicas-to-write"
 
 
 def lost_aof_warnings(topology: Topology, forecast: Forecast, views: Views) -> Iterator[Problem]:
-    """Yield a warning if a run ends with fewer primaries that have an AOF, unless it only fails back.
+    """Yield a warning if a run ends with fewer primaries that have an AOF.
 
     An AOF on a replica does not help in a power cut: the replica syncs from its primary when both come back.
     """
-    with_aof = {name for name, view in views.items() if view.info.get("aof_enabled") == "1"}
+    with_aof = _nodes_with_aof(views)
     before = _slot_owners(forecast.before)
     after = _slot_owners(forecast.after)
     old_count = len(with_aof.intersection(before))
     new_count = len(with_aof.intersection(after))
-    if new_count >= old_count or _only_fails_back(topology, before, after, views):
+    if new_count >= old_count:
         return
     named_elsewhere = _lacking_aof_of_retiring_nodes(topology, forecast.after, with_aof, views)
     lacking = [name for name in after if name not in with_aof and name not in named_elsewhere]
@@ -47,22 +44,30 @@ def lost_aof_warnings(topology: Topology, forecast: Forecast, views: Views) -> I
     yield warning("aof-given-up", message, lacking[0], hint=hint).with_remarks(PERSISTENCE_CAUTION)
 
 
+def endangered_aof_warnings(replaced: Iterable[str], views: Views) -> Iterator[Problem]:
+    """Yield a warning if a replica without an AOF may replace a primary that has one.
+
+    Any shard with a node in `replaced` may fail over. `roll` chooses each successor as it goes, so a forecast
+    cannot tell which replica it will be.
+    """
+    with_aof = _nodes_with_aof(views)
+    primaries = with_aof.intersection(views.primary_of(views[name]).name for name in replaced)
+    without_aof = [view for name, view in views.items() if name not in with_aof]
+    lacking = [view.name for view in without_aof if views.primary_of(view).name in primaries]
+    if not lacking:
+        return
+    message = "a replica without an AOF may replace a primary that has one, so that a power cut loses more "
+    message += f"writes: {join_few(lacking)}."
+    hint = f"set 'appendonly yes' on every replica, {THEN_IN_FILES}"
+    yield warning("aof-given-up", message, lacking[0], hint=hint).with_remarks(PERSISTENCE_CAUTION)
+
+
+def _nodes_with_aof(views: Views) -> set[str]:
+    return {name for name, view in views.items() if view.info.get("aof_enabled") == "1"}
+
+
 def _slot_owners(places: Places) -> list[str]:
     return [name for name, place in places.items() if place.slots]
-
-
-def _only_fails_back(
-    topology: Topology, before: Collection[str], after: Collection[str], views: Views
-) -> bool:
-    """Whether a run only undoes earlier failovers, so that original primaries get their shards back."""
-    if len(before) != len(after) or not topology.leaving.isdisjoint(before):
-        return False
-    # A pinned primary counts as original, but the user may have pinned it just now.
-    demoted = set(before).difference(after)
-    if not all(name in views and was_promoted(views[name]) for name in demoted):
-        return False
-    promoted = set(after).difference(before)
-    return promoted <= original_primaries(topology, mixed_formats(views))
 
 
 def _lacking_aof_of_retiring_nodes(

@@ -12,6 +12,7 @@ from clusterboot.core.plan.steps import Failover, Restart
 from clusterboot.errors import Exit, NodeFailed, Refused, raise_problems
 from clusterboot.events import Warn
 from clusterboot.resize.handover import check_users
+from clusterboot.resize.roll.emptied_primaries import unknown_migration_warnings
 from clusterboot.resize.roll.layouts import with_emptied_primary
 from clusterboot.resize.roll.refusals import (
     ephemeral_refusals,
@@ -67,6 +68,7 @@ async def check_plan(request: RollRequest, steps: Sequence[Step], views: Views, 
         # A dry run of emptying the first such primary raises any refusal now, before the first restart.
         topology = with_emptied_primary(request.topology, views, emptied[0])
         await run_up(request, topology, rebalance=True, dry_run=True)
+        warn(unknown_migration_warnings(emptied, views))
     if steps:
         warn(await expiry_warnings(request.fleet, views))
 

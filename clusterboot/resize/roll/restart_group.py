@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import AsyncIterator, Callable, Collection
+from contextlib import asynccontextmanager
 from dataclasses import replace
 
 from clusterboot.base.wording import inflect, join_few
@@ -13,9 +14,10 @@ from clusterboot.core.nodes.views import Views
 from clusterboot.core.observe.look import look_at, restarted_since
 from clusterboot.core.plan.steps import Restart
 from clusterboot.core.results import UpResult
-from clusterboot.errors import NodeFailed, Refused, raise_problems
+from clusterboot.errors import ClusterbootError, NodeFailed, Refused, Urgency, raise_problems
 from clusterboot.resize.rebalance.role_changes import wait_for_resync
 from clusterboot.resize.redirects import Usage, read_usage, wait_until_unused
+from clusterboot.resize.roll.emptied_primaries import became_replica_problem
 from clusterboot.resize.roll.layouts import with_emptied_primary
 from clusterboot.resize.roll.new_ids import Rejoin, may_persist, new_id_problems
 from clusterboot.resize.roll.rejoin import take_back
@@ -30,6 +32,23 @@ from clusterboot.resize.roll.up_runs import current_views, run_up
 _QUIET_SECONDS = 5.0
 # If clients keep coming, the former primary restarts anyway after this many seconds.
 _MAX_REDIRECT_SECONDS = 10.0
+
+
+@asynccontextmanager
+async def noticing_demotion(request: RollRequest, step: Restart, before: Views) -> AsyncIterator[None]:
+    """If `up` refuses to go on because an emptied primary has become a replica, report that instead."""
+    try:
+        yield
+    except ClusterbootError as error:
+        is_refusal = all(problem.urgency is Urgency.REFUSAL for problem in error.problems)
+        if not (step.emptied and is_refusal):
+            raise
+        look = await look_at(request.fleet, [step.node])
+        if not any(view.me.is_replica for view in look.views.values()):
+            raise
+        failed = NodeFailed(became_replica_problem(step.node, request.topology, before))
+        failed.partial_result = error.partial_result
+        raise failed from None
 
 
 async def drain(request: RollRequest, step: Restart, views: Views, usage: Usage) -> tuple[RollRequest, Views]:

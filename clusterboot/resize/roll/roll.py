@@ -23,8 +23,7 @@ from dataclasses import replace
 from clusterboot import errors
 from clusterboot.base.wording import count_of
 from clusterboot.core.control.grace import on_early_exit
-from clusterboot.core.goal.forecast import forecast_roll
-from clusterboot.core.goal.side_effects import lost_aof_warnings
+from clusterboot.core.goal.side_effects import endangered_aof_warnings
 from clusterboot.core.keys.unserved_keys import count_unserved_keys, unserved_warnings
 from clusterboot.core.nodes.views import Views
 from clusterboot.core.plan.steps import Failover, Restart
@@ -36,7 +35,7 @@ from clusterboot.resize.roll.checks import check_next_steps, check_plan, refuse_
 from clusterboot.resize.roll.failovers import Failovers
 from clusterboot.resize.roll.layouts import with_current_slots, with_emptied_primary
 from clusterboot.resize.roll.request import RollRequest
-from clusterboot.resize.roll.restart_group import drain, restart_group
+from clusterboot.resize.roll.restart_group import drain, noticing_demotion, restart_group
 from clusterboot.resize.roll.restart_log import RestartLog
 from clusterboot.resize.roll.restart_order import (
     Step,
@@ -129,8 +128,7 @@ class _Run:
         """Raise an error if anything forbids the run. Changes nothing."""
         steps = self._plan(views)
         await check_plan(self.request, steps, views, self._log.warnings.add)
-        forecast = forecast_roll(self._result._replace(steps=steps))
-        self._log.warnings.add(lost_aof_warnings(self.request.topology, forecast, views))
+        self._log.warnings.add(endangered_aof_warnings(self._switch_back.nodes, views))
         self._result = await _save_unserved(self.request, self._result, views, dry_run=True)
 
     def forecast(self, views: Views) -> RollResult:
@@ -181,7 +179,8 @@ class _Run:
         groups = self.request.groups
         position = 1 + sum(1 for group in groups if skipped.issuperset(group))
         self.request.report(Phase("roll", f"{describe_step(step, skipped)} ({position} of {len(groups)})"))
-        request, views = await drain(self.request, step, views, self._failovers.usage)
+        async with noticing_demotion(self.request, step, views):
+            request, views = await drain(self.request, step, views, self._failovers.usage)
         required = [name for name in step.nodes if name not in skipped]
         up_result = await restart_group(
             request,

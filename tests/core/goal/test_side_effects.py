@@ -9,7 +9,11 @@ import pytest
 
 from clusterboot.core.goal.examine import examine
 from clusterboot.core.goal.forecast import forecast_run
-from clusterboot.core.goal.side_effects import lost_aof_warnings, stopped_write_warnings
+from clusterboot.core.goal.side_effects import (
+    endangered_aof_warnings,
+    lost_aof_warnings,
+    stopped_write_warnings,
+)
 from clusterboot.core.plan.steps import Failover
 from tests.core.goal.live_clusters import P, R, file, live, look
 from tests.core.goal.test_majority import on_hosts
@@ -42,8 +46,8 @@ def test_spreading_fails_back_to_the_original_primary():
         pytest.param(SPREAD, "ace", NEW_PINS, "", "bdf", id="pinned replicas"),
         pytest.param(SPREAD, "abcdef", NEW_PINS, "", "", id="an AOF everywhere"),
         pytest.param(SPREAD, "", NEW_PINS, "", "", id="no AOF"),
-        pytest.param(FAILED_OVER, "bdf", {}, "", "", id="failing back"),
-        pytest.param(FAILED_OVER, "bdf", {"e": P}, "", "", id="failing back to a pin"),
+        pytest.param(FAILED_OVER, "bdf", {}, "", "ace", id="failing back"),
+        pytest.param(FAILED_OVER, "bdf", {"e": P}, "", "ace", id="failing back to a pin"),
         pytest.param(FAILED_OVER, "ace", {"e": R}, "", "bdf", id="no way to fail back"),
         pytest.param("a1b2 c2d3 e3f4 g4h1", "aceg", {"g": R}, "h", "", id="fewer shards"),
         pytest.param("a1b4x5 c2d3 e3f1", "acex", {"b": P}, "a", "b", id="the wrong successor"),
@@ -60,6 +64,27 @@ def test_fewer_primaries_with_an_aof_get_a_warning(shards, with_aof, keys, leave
     extended, goal, forecast = planned(world, file(world, staying, leave=leave, **keys))
     assert forecast.steps
     messages = [problem.message for problem in lost_aof_warnings(extended, forecast, goal.views)]
+    listed = "".join(messages).rpartition(": ")[2]
+    assert "".join(sorted(re.findall(r"\b\w\b", listed))) == named
+
+
+@pytest.mark.parametrize(
+    ("with_aof", "replaced", "named"),
+    [
+        pytest.param("ac", "ac", "bdgh", id="only on the primaries"),
+        pytest.param("abcd", "ac", "gh", id="and on the likely successors"),
+        pytest.param("abcdgh", "ac", "", id="everywhere"),
+        pytest.param("bd", "ac", "", id="on no primary"),
+        pytest.param("ac", "c", "dh", id="one shard restarts"),
+        pytest.param("ac", "g", "bg", id="a resumed run may switch back"),
+        pytest.param("ac", "", "", id="no shard fails over"),
+    ],
+)
+def test_a_roll_names_every_replica_that_could_give_up_an_aof(with_aof, replaced, named):
+    world = on_hosts("a1b2g3 c2d3h1")
+    for name in with_aof:
+        world[name].info["aof_enabled"] = "1"
+    messages = [problem.message for problem in endangered_aof_warnings(replaced, world.views())]
     listed = "".join(messages).rpartition(": ")[2]
     assert "".join(sorted(re.findall(r"\b\w\b", listed))) == named
 

@@ -14,11 +14,12 @@ import pytest
 from tests.clients.witness import Witness
 from tests.harness.cli import ROOT, launch
 from tests.harness.resp import Connection
-from tests.harness.servers import binary
+from tests.harness.servers import AOF, binary
 from tests.servers.conftest import Start
+from tests.servers.disks import keys_after_crash
 from tests.servers.pool import Nodes, finish, problems, run
 from tests.servers.roll.service_manager import Unit
-from tests.servers.trio import keys_in
+from tests.servers.trio import fill, keys_in, layout
 
 ACL_PAGE = (ROOT / "docs/acl.md").read_text()
 # Without this, each full sync waits for other replicas.
@@ -362,3 +363,31 @@ def test_a_roll_waits_only_for_applications(start: Start, command: tuple, waits:
         progress = run("roll", file, *unit.command).err
     assert progress.count(f"for clients to connect to {two.addresses[1]}") == waits
     assert progress.count(f"for clients to leave {two.addresses[0]}") == waits
+
+
+def roll_without_config(start: Start, *settings: str):
+    """Return two primaries without CONFIG, whose second has keys in a few slots, and its roll's arguments."""
+    extra = (*AOF, *settings, "--rename-command", "CONFIG", "")
+    two = start(2, kind="redis70", node_timeout=2000, extra=extra)
+    file = layout(two, "10-16383", "0-9")
+    two.up(file)
+    fill(two, 1, range(10), 40)
+    return two, Unit(two), ("roll", file, "--node", "n1", "-o", "json")
+
+
+def test_without_config_the_hint_brings_back_the_shard_that_a_roll_has_lost(start: Start) -> None:
+    two, unit, roll = roll_without_config(start)
+    assert "becomes-replica" in run(*roll, "--dry-run", *unit.command).codes("warnings")
+    with unit.working():
+        [problem] = problems(run(*roll, *unit.command, exit=5))
+    assert (problem["code"], unit.restarted) == ("becomes-replica", [])
+    assert "set 'primaries: 2' in the topology" in problem["hint"]
+    two.obey(layout(two, "10-16383", "0-9", primaries=2), problem)
+    assert keys_after_crash(two) == [0, 40]
+
+
+def test_without_config_a_roll_works_if_the_servers_do_not_migrate_replicas(start: Start) -> None:
+    two, unit, roll = roll_without_config(start, "--cluster-allow-replica-migration", "no")
+    with unit.working():
+        run(*roll, *unit.command)
+    assert (unit.restarted, keys_after_crash(two)) == (two.addresses[1:], [0, 40])
