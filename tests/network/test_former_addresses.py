@@ -160,3 +160,17 @@ def test_a_node_that_cannot_list_its_clients_gets_no_warning(monkeypatch):
             hosts.call(0, "CONFIG", "RESETSTAT")
             assert clusterboot.status(hosts.file(auth=AUTH)).warnings == ()
         assert "client|list" not in hosts.call(0, "INFO", "commandstats")
+
+
+@pytest.mark.parametrize("kind", ["redis70", "valkey91"])
+def test_the_meets_of_up_do_not_hide_that_a_moved_node_has_lost_its_keys(kind):
+    with Hosts(need(kind), 3, node_timeout=5000) as hosts:
+        up(hosts)
+        for index, tag in enumerate("bca"):
+            assert hosts.call(index, "SET", f"{{{tag}}}key", "x") == "OK"
+        for index in (0, 2):
+            hosts.call(index, "SAVE")
+        move_all(hosts)
+        up(hosts)
+        checked = hosts.clusterboot("status", hosts.file(), "--check", "-o", "json", exit=1)
+        assert checked.named("warnings") == [("shard-emptied", "b", None)]

@@ -65,14 +65,35 @@ def has_exchanged_meet(view: View) -> bool:
     return any(f"cluster_stats_messages_meet_{way}" in view.cluster for way in ("sent", "received"))
 
 
+def has_joined_since_start(view: View) -> bool:
+    """Whether a member has joined its cluster since it started, and has not just read nodes.conf.
+
+    Joining takes a MEET. But a restarted node can get one too: from `up` if it has a new address, and since
+    Valkey 8.1 from any peer that has lost its link. So a MEET does not count if no command can have given the
+    node its slots or its primary, which `observe/survey` records as "role_from_file".
+    """
+    return has_exchanged_meet(view) and "role_from_file" not in view.info
+
+
+def can_trace_role(view: View) -> bool:
+    """Whether INFO commandstats can show that a recently started node has its role from nodes.conf.
+
+    Redis 6.2 does not count the subcommands of CLUSTER.
+    """
+    has_role = bool(view.me.slots) or view.me.is_replica
+    return has_role and _started_recently(view) and view.version.major >= 7
+
+
+def _started_recently(view: View) -> bool:
+    return 0 <= view.uptime < _RECENT_RESTART_SECONDS
+
+
 def restarted_recently(view: View) -> bool:
     """Whether a member seems to have restarted within the last hour.
 
-    A member that has neither sent nor received a MEET knows its peers from nodes.conf. CONFIG RESETSTAT
-    leaves the same trace.
+    CONFIG RESETSTAT leaves the same trace, because it resets the MEET counters.
     """
-    is_recent = 0 <= view.uptime < _RECENT_RESTART_SECONDS
-    return is_recent and len(view.peers) > 1 and not has_exchanged_meet(view)
+    return _started_recently(view) and len(view.peers) > 1 and not has_joined_since_start(view)
 
 
 def has_saved(info: Mapping[str, str]) -> bool:
@@ -99,9 +120,9 @@ def keys_in_loaded_file(view: View) -> int:
 def started_without_aof(view: View) -> bool:
     """Whether a member restarted with `appendonly yes` and found no AOF to load.
 
-    Since Redis 7.0, aof_base_size is 0 only for an AOF created at startup. A member that has neither sent nor
-    received a MEET must know its peers from nodes.conf, so it has restarted. That reasoning fails if the MEET
-    counters were reset, which `observe/survey` records as "stats_reset".
+    Since Redis 7.0, aof_base_size is 0 only for an AOF created at startup. A member that has not joined since
+    then has restarted. That reasoning fails if the MEET counters were reset, which `observe/survey` records
+    as "stats_reset".
 
     Without the RDB preamble, aof_base_size is also 0 for an AOF that was empty when it was created or last
     rewritten. It stays 0 however much is appended. So without the preamble, this is True only if the AOF is
@@ -116,7 +137,7 @@ def started_without_aof(view: View) -> bool:
         if may_have_data or not has_save_points:
             return False
     knows_other_nodes = len(view.peers) > 1
-    return knows_other_nodes and not has_exchanged_meet(view)
+    return knows_other_nodes and not has_joined_since_start(view)
 
 
 def restarted_empty(view: View) -> bool:

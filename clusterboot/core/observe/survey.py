@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Mapping
 from contextlib import AbstractAsyncContextManager
 from dataclasses import replace
 from shlex import quote
@@ -15,6 +16,8 @@ from clusterboot.core.nodes import parsing
 from clusterboot.core.nodes.borrowed import SETTINGS
 from clusterboot.core.nodes.replication_history import (
     AOF_PREAMBLE,
+    can_trace_role,
+    has_exchanged_meet,
     restarted_empty,
     started_without_aof,
     was_promoted,
@@ -80,6 +83,16 @@ _HISTORY_COMMANDS = {
 }
 _PROMOTING_COMMANDS = ("cluster|failover", "cluster|reset")
 _IMPORTING_COMMANDS = ("restore", "restore-asking", "cluster|syncslots")
+# A node gets its first slots or its first primary through one of these commands. An election needs no entry,
+# because only a replica is elected.
+_ROLE_COMMANDS = (
+    "cluster|addslots",
+    "cluster|addslotsrange",
+    "cluster|setslot",
+    "cluster|migration",
+    "cluster|syncslots",
+    "cluster|replicate",
+)
 # INFO has this field only while the node is loading.
 _LOADED_BYTES = re.compile(r"\nloading_loaded_bytes:(\d+)")
 _MIN_REPLICAS: Command = ("CONFIG", "GET", "min-replicas-to-write")
@@ -126,29 +139,43 @@ async def survey(fleet: Asker, name: str, gate: AbstractAsyncContextManager[obje
 
 
 def _needs_history(view: View) -> bool:
-    """Whether a node seems to have lost its data, was promoted, or has slots and lists a failed primary."""
-    if started_without_aof(view) or restarted_empty(view) or was_promoted(view):
+    """Whether a node's past matters. In a healthy cluster, that is so only for young and promoted nodes."""
+    if _seems_emptied(view) or was_promoted(view):
+        return True
+    if has_exchanged_meet(view) and can_trace_role(view):  # the MEET may hide a restart
         return True
     if not view.me.slots:
         return False
     return any("fail" in peer.flags and "master" in peer.flags for peer in view.peers)
 
 
+def _seems_emptied(view: View) -> bool:
+    return started_without_aof(view) or restarted_empty(view)
+
+
 async def _with_history(fleet: Asker, view: View) -> View:
     """Return the view with the facts from INFO commandstats that `nodes/replication_history` needs."""
-    config_queries: list[Command] = []
-    if started_without_aof(view) or restarted_empty(view):
-        config_queries = [("CONFIG", "GET", AOF_PREAMBLE), ("CONFIG", "GET", "save")]
-    stats, *config_replies = await fleet.ask(view.name, ask.COMMAND_STATS, *config_queries)
+    [stats] = await fleet.ask(view.name, ask.COMMAND_STATS)
     facts = {fact: "1" for fact, command in _HISTORY_COMMANDS.items() if command in as_text(stats)}
     counters = parsing.parse_fields(stats)
     if any(parsing.has_succeeded(counters, command) for command in _PROMOTING_COMMANDS):
         facts["promoted_by_command"] = "1"
     if any(parsing.has_succeeded(counters, command) for command in _IMPORTING_COMMANDS):
         facts["imported_keys"] = "1"
-    info = {**view.info, **facts}
-    config = {**view.config, **parse_config(*config_replies)}
-    return replace(view, info=info, config=config)
+    if can_trace_role(view) and _shows_no_role_command(counters):
+        facts["role_from_file"] = "1"
+    view = replace(view, info={**view.info, **facts})
+    if not _seems_emptied(view):
+        return view
+    config_replies = await fleet.ask(view.name, ("CONFIG", "GET", AOF_PREAMBLE), ("CONFIG", "GET", "save"))
+    return replace(view, config={**view.config, **parse_config(*config_replies)})
+
+
+def _shows_no_role_command(counters: Mapping[str, str]) -> bool:
+    """Whether INFO commandstats goes back to the server's start, and has none of the `_ROLE_COMMANDS`."""
+    if not counters or parsing.has_succeeded(counters, "config|resetstat"):
+        return False
+    return not any(parsing.has_succeeded(counters, command) for command in _ROLE_COMMANDS)
 
 
 def sentinel_problem(name: str, info: Reply) -> Problem | None:

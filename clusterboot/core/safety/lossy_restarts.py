@@ -14,6 +14,7 @@ from collections.abc import Iterator, Sequence
 from clusterboot.base.wording import duration
 from clusterboot.core.nodes.replication_history import (
     has_exchanged_meet,
+    has_joined_since_start,
     has_replicated,
     restarted_empty,
     restarted_recently,
@@ -25,12 +26,14 @@ from clusterboot.errors import Kind, Problem, warning
 _MIN_EXPECTED_KEYS = 5
 # A replica that restarted less than this long before its primary may have been part of the same reboot.
 _SAME_REBOOT_SECONDS = 600
+# A later backup has the same loss.
+_BACKUP = "the last backup from before the restart"
 # Restoring the whole backup would bring back deleted keys in healthy shards too.
 _RESTORE_SHARD = (
-    "run 'clusterboot restore DIR/N.rdb TOPOLOGY --existing keep' for each N with this shard's slots in "
-    "manifest.json. That also brings back deleted keys, and repairs no changed values. This warning lasts an "
-    "hour"
+    "'clusterboot restore DIR/N.rdb TOPOLOGY --existing keep'. Deleted keys come back, after a resize also "
+    "in other shards"
 )
+_HOW_LONG = "This warning lasts up to an hour"
 
 
 def lossy_restart_warnings(views: Views) -> Iterator[Problem]:
@@ -61,8 +64,11 @@ def _has_witness(primary: View, views: Views) -> bool:
     """
     for replica in _replicas_of(primary, views):
         head_start = replica.uptime - primary.uptime
-        has_never_restarted = has_exchanged_meet(replica)
-        if replica.in_sync and head_start > 0 and (has_never_restarted or head_start >= _SAME_REBOOT_SECONDS):
+        if not replica.in_sync or head_start <= 0:
+            continue
+        # Nodes that come back together both get a MEET, or neither does.
+        came_back_earlier = has_exchanged_meet(replica) and not has_exchanged_meet(primary)
+        if has_joined_since_start(replica) or came_back_earlier or head_start >= _SAME_REBOOT_SECONDS:
             return True
     return False
 
@@ -102,7 +108,8 @@ def _emptied_warning(primary: View, kind: Kind) -> Problem:
         f"{primary.name} restarted without its data {duration(primary.uptime)} ago, and may have lost all "
         "its keys."
     )
-    hint = f"if they matter, copy any dump.rdb in the shard now, and {_RESTORE_SHARD}"
+    hint = "if they matter, copy the shard's dump.rdb now. Restore its files (see manifest.json) from "
+    hint += f"{_BACKUP}: {_RESTORE_SHARD}. {_HOW_LONG}"
     return warning("shard-emptied", message, primary.name, hint=hint, kind=kind)
 
 
@@ -111,5 +118,6 @@ def _rolled_back_warning(primary: View) -> Problem:
         f"{primary.name} restarted from an RDB file {duration(primary.uptime)} ago, and may have lost newer "
         "writes."
     )
-    hint = f"only if your backup is newer than that file, {_RESTORE_SHARD}"
+    hint = f"only if {_BACKUP} is newer, restore this shard's files (see manifest.json): {_RESTORE_SHARD}. "
+    hint += f"Changed values aren't repaired. {_HOW_LONG}"
     return warning("shard-rolled-back", message, primary.name, hint=hint)

@@ -17,7 +17,7 @@ from clusterboot.core.up.run import Run
 async def send_meets_back(run: Run, views: Views) -> bool:
     """Send a MEET back to each node that sent one and lists its former address. Return True if any does.
 
-    No other nodes take part, because a MEET erases the trace of a restart (`restarted_recently`).
+    No other nodes take part, because on Redis 6.2, a MEET hides a restart (`has_joined_since_start`).
     """
     steps = (done.step for done in run.actor.done)
     receiver_of = {step.node: step.peer for step in steps if isinstance(step, Meet) and step.peer in views}

@@ -19,6 +19,7 @@ from clusterboot.base import manifest
 from clusterboot.base.wording import count_of
 from clusterboot.core.goal.describe import describe_with_access
 from clusterboot.core.nodes.views import Views
+from clusterboot.core.safety.lossy_restarts import lossy_restart_warnings
 from clusterboot.data.backup.new_backup import NewBackup
 from clusterboot.data.backup.snapshot import Snapshot, report_progress
 from clusterboot.data.results import BackupResult
@@ -36,6 +37,8 @@ async def backup(session: Session, directory: NewBackup) -> BackupResult:
         created = datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
         views = await look_at_shards(session)
         await refuse_moving_slots(session.fleet, views)
+        # Only warn, because the other shards need their backup all the same.
+        session.warn(lossy_restart_warnings(views))
         snapshots = []
         for number, primary in enumerate(slot_owners(views), start=1):
             file = directory.create(f"{number}.rdb")

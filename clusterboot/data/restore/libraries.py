@@ -7,6 +7,7 @@ from contextlib import AsyncExitStack
 from shlex import quote
 
 from clusterboot.base.command_lines import call_line
+from clusterboot.base.wording import join_words
 from clusterboot.core.keys.functions import Libraries, Library, read_libraries, taken_functions
 from clusterboot.core.nodes.views import View, Views
 from clusterboot.data.lasting_connection import LastingConnection
@@ -49,6 +50,8 @@ async def plan_libraries(
     commands: dict[str, list[Command]] = {}
     # A conflict is a pair of library names: the incoming library, and the library that is in its way.
     nodes_by_conflict: dict[tuple[str, str], list[str]] = {}
+    # For each incoming library, the nodes that will have it.
+    nodes_by_library: dict[str, list[str]] = {name: [] for name in incoming}
     for view in views.primaries:
         present = await read_libraries(session.fleet, view)
         for name, library in incoming.items():
@@ -56,7 +59,9 @@ async def plan_libraries(
             is_replaceable = other == name and policy == "replace"
             if other and not is_replaceable:
                 nodes_by_conflict.setdefault((name, other), []).append(view.name)
-            elif present.get(name) != library:
+                continue
+            nodes_by_library[name].append(view.name)
+            if present.get(name) != library:
                 await _try_loading(session, view, name, library)
                 commands.setdefault(view.name, []).append(("FUNCTION", "LOAD", "REPLACE", library.script))
     if policy != "keep":
@@ -66,10 +71,7 @@ async def plan_libraries(
         raise_problems(refusals)
     # Under the "keep" policy, a conflict is only a warning.
     for (name, other), nodes in nodes_by_conflict.items():
-        message = f"the source's library {name} is not restored, because {nodes[0]} keeps its own library "
-        message += f"{other}."
-        hint = "check that its functions work with the restored keys"
-        session.warn([warning("functions-differ", message, nodes[0], hint=hint)])
+        session.warn([_conflict_warning(name, other, nodes, receiving=nodes_by_library[name])])
     return commands
 
 
@@ -101,6 +103,21 @@ async def _try_loading(session: Session, view: View, name: str, library: Library
         message = f"{view.name} cannot load the library {name}: {reply[:MAX_SHOWN_LENGTH]}"
         hint = "load an adapted library of that name on all primaries, and use '--existing keep'"
         raise Refused(refusal("functions-differ", message, view.name, hint=hint))
+
+
+def _conflict_warning(name: str, other: str, nodes: list[str], receiving: list[str]) -> Problem:
+    """Return the warning that `nodes` keep the library `other`, while those in `receiving` get `name`."""
+    reason = f"because {nodes[0]} keeps its own library {other}"
+    if not receiving:
+        message = f"the source's library {name} is not restored, {reason}."
+        hint = "check that its functions work with the restored keys"
+        return warning("functions-differ", message, nodes[0], hint=hint)
+    message = f"the source's library {name} is restored only on {join_words(receiving)}, {reason}. So the "
+    message += "primaries run different code."
+    hint = f"after the restore, load your current library {other} there with FUNCTION LOAD REPLACE"
+    if other != name:
+        hint = f"after the restore, delete {name} there with FUNCTION DELETE, and load your library {other}"
+    return warning("functions-differ", message, receiving[0], nodes[0], hint=hint)
 
 
 def _conflict_refusal(name: str, other: str, nodes: list[str]) -> Problem:

@@ -13,6 +13,7 @@ from tests.core.goal.live_clusters import running
 from tests.harness.problem_cases import codes_of
 
 MET = {"cluster_stats_messages_meet_received": "1"}
+FROM_FILE = {"role_from_file": "1"}
 # The INFO of the replica.
 WITNESS = {"uptime_in_seconds": "86400", "master_replid2": "0" * 40}
 JUST_BEFORE = WITNESS | {"uptime_in_seconds": "100"}
@@ -75,6 +76,24 @@ def test_a_primary_that_restarted_empty_is_reported(info, keys, warns):
 
 def test_a_new_primary_has_not_restarted():
     assert codes(changed(views_after(EMPTY_START), "p1", cluster=MET)) == []
+
+
+@pytest.mark.parametrize(("info", "code"), [(EMPTY_START, "shard-emptied"), (OLD_FILE, "shard-rolled-back")])
+def test_a_meet_does_not_hide_the_restart_of_a_primary_that_no_command_gave_its_slots(info, code):
+    assert codes(changed(views_after(info | FROM_FILE), "p1", cluster=MET)) == [code]
+
+
+@pytest.mark.parametrize(
+    ("replica", "primary_met", "warns"),
+    [
+        pytest.param({}, MET, True, id="the replica never restarted"),
+        pytest.param(FROM_FILE, MET, False, id="both were rejoined"),
+        pytest.param(FROM_FILE, {}, True, id="the replica was rejoined before the primary restarted"),
+    ],
+)
+def test_a_replica_that_was_rejoined_together_with_its_primary_is_no_witness(replica, primary_met, warns):
+    views = changed(views_after(OLD_FILE | FROM_FILE, JUST_BEFORE | replica), "p1-1", cluster=MET)
+    assert bool(codes(changed(views, "p1", cluster=primary_met))) == warns
 
 
 @pytest.mark.parametrize(
@@ -154,26 +173,29 @@ def test_a_new_replica_is_no_witness_against_a_restart_that_the_old_one_has_foll
 
 
 @pytest.mark.parametrize(
-    ("primary", "message", "condition"),
+    ("primary", "message", "advice", "limit"),
     [
         (
             EMPTY_START,
             "without its data 90 s ago, and may have lost all its keys",
-            "if they matter, copy any dump.rdb in the shard now, and",
+            "if they matter, copy the shard's dump.rdb now. Restore its files (see manifest.json) from the "
+            "last backup from before the restart",
+            "",
         ),
         (
             OLD_FILE,
             "from an RDB file 90 s ago, and may have lost newer writes",
-            "only if your backup is newer than that file,",
+            "only if the last backup from before the restart is newer, restore this shard's files (see "
+            "manifest.json)",
+            "Changed values aren't repaired. ",
         ),
     ],
 )
-def test_the_hint_restores_only_that_shard(primary, message, condition):
+def test_the_hint_restores_only_that_shard(primary, message, advice, limit):
     [problem] = lossy_restart_warnings(views_after(primary))
     assert problem.message == f"p1 restarted {message}."
     assert problem.hint == (
-        f"{condition} run 'clusterboot restore DIR/N.rdb TOPOLOGY --existing keep' for each N with this "
-        "shard's slots in manifest.json. That also brings back deleted keys, and repairs no changed values. "
-        "This warning lasts an hour"
+        f"{advice}: 'clusterboot restore DIR/N.rdb TOPOLOGY --existing keep'. Deleted keys come back, after "
+        f"a resize also in other shards. {limit}This warning lasts up to an hour"
     )
     assert len(f"{problem.message} {problem.hint}".split()) <= 60
