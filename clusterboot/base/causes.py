@@ -27,6 +27,8 @@ class Cause(Flag):
     UNKNOWN_COMMAND = auto()
     OUT_OF_MEMORY = auto()
     CLUSTER_DOWN = auto()
+    # The node has its keys in memory, but cannot write them to disk.
+    CANNOT_SAVE = auto()
     # The node rejected a command for any other reason. A refused connection is NOT_LISTENING.
     REFUSED = auto()
 
@@ -62,5 +64,7 @@ CAUSE_BY_CODE = {
     "command-unavailable": Cause.UNKNOWN_COMMAND,
     "out-of-memory": Cause.OUT_OF_MEMORY,
     "cluster-down": Cause.CLUSTER_DOWN,
+    "save-failed": Cause.CANNOT_SAVE,
+    "save-stuck": Cause.CANNOT_SAVE,
     "refused": Cause.REFUSED,
 }

@@ -18,6 +18,7 @@ from clusterboot.cli.parameters import argument
 from clusterboot.cli.process import guard_stderr, run_async, signal_and_activity, without_option
 from clusterboot.cli.shell import Shell
 from clusterboot.errors import (
+    SIGNAL_EXITS,
     ClusterbootError,
     Exit,
     Interrupted,
@@ -327,6 +328,8 @@ class _Run:
     def fail(self, error: ClusterbootError, source: Path, target: Path | None) -> Exit:
         """Print why the run has failed, with the state of the source and the next step."""
         reworded = [self._reworded(problem) for problem in error.problems]
+        if self._result.saving:
+            reworded = [_without_rerun(problem) for problem in reworded]
         first, *others = reworded
         problems = (self._with_next_step(first, error), *others)
         fenced = self._result.fenced or any(problem.kind is Kind.FENCED for problem in problems)
@@ -345,12 +348,25 @@ class _Run:
             how = signal_and_activity(signum, error.activity)
             problem = problem._replace(message=f"stopped by {how}.")
         if result.saving:
-            return _with_saving_hint(problem)
+            return self._with_saving_hint(problem, error)
         if result.fenced and not self._undo:
             return problem.with_hint(_fenced_hint(result), extra_lines=(self._undo_line,))
         if not self._shell.changed:  # nothing was written to the target
             return problem
         return self._with_start_over(problem, error)
+
+    def _with_saving_hint(self, problem: Problem, error: ClusterbootError) -> Problem:
+        """Return `problem` with advice for a run that stopped while the target was saving its keys."""
+        if all(map(_leaves_target_intact, error.problems)):
+            advice = "the cutover is done, so use the target, but keep the source until the target has saved"
+            return problem.with_remarks(advice)
+        advice = (
+            "the target may have lost writes, so keep the source, fenced. Once the target is Ready, "
+            "'compare' shows the differences. 'restore' brings back missing keys, also deleted ones, and "
+            "repairs no changed values:"
+        )
+        lines = (f"clusterboot compare {self._both_sides}", self._restore_line(["--existing", "keep"]))
+        return problem.with_remarks(advice)._replace(extra_lines=lines)
 
     def _with_start_over(self, problem: Problem, error: ClusterbootError) -> Problem:
         """Tell the user that the copy is incomplete, and return `problem` with the way to start over."""
@@ -378,36 +394,45 @@ class _Run:
             problem = problem._replace(extra_lines=self._restore_lines(problem.restore_options))
         return problem_after_writes(problem) if self._shell.changed else problem
 
-    def _restore_lines(self, options: Sequence[str]) -> tuple[str, ...]:
-        """Return the command lines that copy the keys with `restore` and its `options` instead."""
-        target_words = shlex.quote(self._sides[-1].name)
-        if self._ask_pass:
-            target_words += " --ask-pass"
-        plain_restore = f"clusterboot restore {self._quoted_source} {target_words}{self._login.flags()}"
+    @property
+    def _target_words(self) -> str:
+        target = shlex.quote(self._sides[-1].name)
+        return f"{target} --ask-pass" if self._ask_pass else target
+
+    @property
+    def _both_sides(self) -> str:
+        """The source, the target and their login options, for the command line of another command."""
+        return f"{self._quoted_source} {self._target_words}{self._login.flags()}"
+
+    def _restore_line(self, options: Sequence[str]) -> str:
+        plain_restore = f"clusterboot restore {self._both_sides}"
         if self._to_standalone:  # the user has given it for this same target
             plain_restore += " --to-standalone"
-        restore = " ".join((plain_restore, *options))
+        return " ".join((plain_restore, *options))
+
+    def _restore_lines(self, options: Sequence[str]) -> tuple[str, ...]:
+        """Return the command lines that copy the keys with `restore` and its `options` instead."""
+        restore = self._restore_line(options)
         if not self._shell.changed:
             return (restore,)
         # Flush the target before the restore. The incomplete copy may have keys that the source has since
         # deleted.
         flush_command = "FLUSHDB" if self._to_standalone else "FLUSHALL"  # spare a server's other databases
-        flush = (
-            f"clusterboot call {target_words} --primaries -- {flush_command}  # deletes the incomplete copy"
-        )
-        return (flush, restore)
+        flush = f"clusterboot call {self._target_words} --primaries -- {flush_command}"
+        return (f"{flush}  # deletes the incomplete copy", restore)
 
 
-def _with_saving_hint(problem: Problem) -> Problem:
-    """Return the problem with advice for a run that stopped while the target was saving its keys.
+def _without_rerun(problem: Problem) -> Problem:
+    """Return a problem of the last save, without any advice to run `migrate` again.
 
-    The clients may have switched by then, so the user must keep both the fence and the copy.
+    Clients may have switched by then, and a new migration would discard their writes.
     """
-    advice = "the cutover is done, so use the target, but keep the source until the target has saved"
-    # Keep the problem's own hint only if it is a remedy. The hints for signals, timeouts and lost connections
-    # suggest a rerun, and a rerun would be refused because the source is fenced.
-    has_remedy = problem.exit is Exit.NODE and problem.cause is Cause.OTHER
-    return problem.with_remarks(advice) if has_remedy else problem.with_hint(advice)
+    return problem if problem.cause is Cause.CANNOT_SAVE else problem.with_hint(None)
+
+
+def _leaves_target_intact(problem: Problem) -> bool:
+    """Whether a problem of the last save gives no reason to think that a node has lost its memory."""
+    return problem.exit in SIGNAL_EXITS or problem.cause is Cause.CANNOT_SAVE
 
 
 def _fenced_hint(result: MigrateResult) -> str:

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import re
+import signal
+
 import pytest
 
 from tests.harness.cli import launch, run
 from tests.harness.servers import RDB
 from tests.servers.backups import cluster as cluster
 from tests.servers.disks import bgsaves, break_disk, is_saving, keys_after_crash, repair_disk, slow_down
-from tests.servers.migrate.moves import Move, answer, behind_proxy, confirm, server
+from tests.servers.migrate.moves import Move, answer, behind_proxy, confirm, hint, printed, server
 from tests.servers.pool import finish, problems, read_until
 
 KEYS = 40
@@ -78,6 +81,43 @@ def test_a_save_that_fails_after_the_switch_does_not_send_the_user_back(cluster)
     assert (outcome.exit, error["code"], outcome.json()["fenced"]) == (5, "save-failed", True)
     assert "keep the source" in error["hint"]
     assert "--undo" not in error["hint"]
+
+
+@pytest.mark.parametrize("comes_back", [True, False])
+def test_if_the_target_crashes_in_the_last_save_the_hint_fetches_the_lost_keys(cluster, comes_back):
+    move = Move(source_with_keys(cluster), cluster(1, *RDB).form())
+    target = move.target
+    with move.ready(limits={"wire.outages.OUTAGE_SECONDS": 60 if comes_back else 1}) as process:
+        move.source.ok(0, "SET", "last", "write")
+        slow_down(target, 0, 500_000)
+        answer(process)
+        target.until(lambda: is_saving(target, 0), "it saves again")
+        target.servers.crash(0)
+        if comes_back:
+            target.servers.restart(0)
+        outcome = finish(process)
+    assert (outcome.exit, outcome.json()["fenced"]) == (5, True)
+    assert hint(outcome).startswith("the target may have lost writes, so keep the source, fenced.")
+    assert not re.search("migrate|rerun|discard|--undo", hint(outcome).replace(str(target.path), ""))
+    if not comes_back:
+        target.servers.restart(0)
+    run("status", target.path, "--wait", "30")
+    target.ok(0, "SET", "newer", "write")
+    assert "last" in run(*printed(hint(outcome), "compare"), exit=6).out
+    run(*printed(hint(outcome), "restore"))
+    assert keys_after_crash(target) == [KEYS + 2]
+
+
+def test_a_signal_in_the_last_save_only_asks_to_keep_the_source_until_the_target_has_saved(cluster):
+    move = Move(source_with_keys(cluster), cluster(1, *RDB).form())
+    with move.ready() as process:
+        slow_down(move.target, 0, 500_000)
+        answer(process)
+        move.target.until(lambda: is_saving(move.target, 0), "it saves again")
+        process.send_signal(signal.SIGTERM)
+        outcome = finish(process)
+    assert outcome.exit == 143
+    assert hint(outcome).endswith("use the target, but keep the source until the target has saved")
 
 
 # The last save first reads the nodes' settings.
