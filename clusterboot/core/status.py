@@ -14,10 +14,11 @@ from clusterboot.base.slots import NO_SLOTS, Slots, union
 from clusterboot.base.wording import count_of
 from clusterboot.core.application.settings import Layout
 from clusterboot.core.control.other_run import other_run_warning, with_many_clients
+from clusterboot.core.diagnosis.blocked_writes import blocked_write_problems
 from clusterboot.core.diagnosis.health import faults_for_monitors, service_of
 from clusterboot.core.diagnosis.overdue_pongs import overdue_pong_warnings
 from clusterboot.core.diagnosis.priority import beside_other_run, may_come_from_other_run, prioritize
-from clusterboot.core.diagnosis.reasons import Findings, memory_problems, missing_slots_problem
+from clusterboot.core.diagnosis.reasons import Findings, missing_slots_problem
 from clusterboot.core.diagnosis.slow_nodes import slow_node_warnings
 from clusterboot.core.diagnosis.verdict import UNRESPONSIVE, Judge, failed_slots, served_slots
 from clusterboot.core.diagnosis.wait_times import seconds_to_confirm_any
@@ -191,7 +192,8 @@ async def _result_of_look(
     problems += _soften_attach_refusals(goal.refusals, views)
     if goal.clones or not verdict.ready:
         problems += await find_reasons(fleet, topology, findings)
-    problems += memory_problems(judge, views)
+    if topology.slots != "none":
+        problems += blocked_write_problems(views)
     if away_ids:
         problems += _lost_slot_problems(views)
     problems += lossy_restart_warnings(views)

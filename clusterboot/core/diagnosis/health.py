@@ -105,8 +105,8 @@ def _what_all_did(away: Mapping[str, Problem]) -> str:
 
 
 def refuses_writes(primary: View) -> bool:
-    """Whether a primary rejects writes, because it lacks replicas, memory or a working disk."""
-    return primary.lacks_replicas or is_full(primary) or not primary.writable
+    """Whether a primary takes no writes: it lacks replicas, memory or a working disk, or is paused."""
+    return primary.lacks_replicas or is_full(primary) or not primary.writable or primary.is_left_paused
 
 
 def _maybe_served(views: Views, cause_by_id: Mapping[str, Cause]) -> Slots:

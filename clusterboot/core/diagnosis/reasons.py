@@ -16,10 +16,9 @@ from clusterboot.base.wording import count_of, inflect, join_few, join_words, wi
 from clusterboot.core.diagnosis.priority import prioritize
 from clusterboot.core.diagnosis.verdict import Judge, NodeHealth, Verdict
 from clusterboot.core.nodes.disputes import find_disputes
-from clusterboot.core.nodes.memory import is_full
 from clusterboot.core.nodes.views import Views
 from clusterboot.core.safety.fence import fenced_problem, is_fenced
-from clusterboot.errors import SKIP_REST, Exit, Kind, Lasting, Problem, Urgency, not_ready
+from clusterboot.errors import SKIP_REST, Exit, Lasting, Problem, Urgency, not_ready
 
 _UP_HINT = f"run '{UP}' to make the missing changes"
 _GOSSIP_HINT = "gossip may still be spreading; check again in a moment"
@@ -126,35 +125,6 @@ def find_symptoms(findings: Findings, explained: Explained | None = None) -> Ite
     facts = Facts(findings, explained)
     for rule in _RULES:
         yield from rule(facts)
-
-
-def memory_problems(judge: Judge, views: Views) -> Iterator[Problem]:
-    """Yield a problem if any nodes reject writes because their memory is full.
-
-    `Judge` does not check for full memory, because `up` must not wait for memory to become free. Instead,
-    `up` has to continue so that it can move slots off such nodes.
-    """
-    full = [name for name, view in views.items() if is_full(view)]
-    if full and not judge.mesh_only:
-        yield not_ready(
-            "writes-refused",
-            f"{with_verb(full, 'rejects')} writes (OOM) because maxmemory has been reached and "
-            "maxmemory-policy leaves nothing to evict.",
-            full[0],
-            hint="raise maxmemory with CONFIG SET and in the config file, also on the replicas. Otherwise "
-            "delete keys, or move slots: add a node (or set "
-            f"'balance: memory' if other nodes have room), then run '{REBALANCE}'",
-            kind=Kind.MEMORY_FULL,
-            lasting=Lasting.UNTIL_FIXED,
-            hides=frozenset(),  # the default would hide "state-fail", which full memory does not cause
-        )
-
-
-def with_memory_problems(verdict: Verdict, judge: Judge, views: Views) -> Verdict:
-    """Return the verdict, changed to not Ready if any node's memory is full."""
-    reasons = tuple(memory_problems(judge, views))
-    is_still_ready = verdict.ready and not reasons
-    return verdict._replace(ready=is_still_ready, reasons=(*verdict.reasons, *reasons))
 
 
 def missing_slots_problem(slots: Slots, hint: str, commands: tuple[str, ...] = ()) -> Problem:

@@ -24,7 +24,7 @@ from clusterboot.core.nodes.ports import dialed_port, dials_old_address
 from clusterboot.core.nodes.replication_history import bytes_ahead
 from clusterboot.core.nodes.versions import missing_modules, version_problem
 from clusterboot.core.nodes.views import View, Views, to_int
-from clusterboot.core.nodes.waiting_replicas import HOLD_MIN_SECONDS
+from clusterboot.core.nodes.waiting_replicas import HOLD_MIN_SECONDS, has_dead_link
 from clusterboot.core.safety.held_syncs import hold_warnings
 from clusterboot.errors import Kind, Lasting, Problem, Urgency, join_steps, not_ready
 from clusterboot.topology import Node
@@ -176,6 +176,13 @@ def _primary_lost(replica: _Replica) -> Iterator[Problem]:
         hint = f"check again in a little over {wait} (cluster-node-timeout)"
         hides = frozenset({"state-fail", "slots-missing"})
         yield replica.problem("replica-waits", message, hint, hides=hides)
+
+
+def _missed_restart(replica: _Replica) -> Iterator[Problem]:
+    if replica.primary_view and has_dead_link(replica.info, replica.primary_view):
+        detail = " yet. It has not noticed that its primary has restarted (INFO replication)"
+        hint = "check again in a minute; it reconnects by itself, at the latest after repl-timeout"
+        yield replica.sync_problem("replica-waits", detail, hint)
 
 
 def _just_synced(replica: _Replica) -> Iterator[Problem]:
@@ -409,6 +416,7 @@ def _link_down(replica: _Replica) -> Iterator[Problem]:
 _RULES: tuple[Callable[[_Replica], Iterator[Problem]], ...] = (
     _versions_differ,
     _primary_lost,
+    _missed_restart,
     _just_synced,
     _tls_settings,
     _old_primary_address,

@@ -102,7 +102,7 @@ def served_slots(views: Views, nodes: Mapping[str, NodeHealth], away: Mapping[st
         return None
     for view in views.values():
         rejects_writes = not view.writable and not view.me.is_replica
-        if view.lacks_replicas or is_full(view) or rejects_writes:
+        if view.lacks_replicas or is_full(view) or view.is_left_paused or rejects_writes:
             return None  # only reads succeed
     for peer in views.lines:
         # A true value in `away` means that the node is silent or not listening.

@@ -21,6 +21,8 @@ _DELETES_KEYS_SINCE = {"redis": (8, 4), "valkey": (8, 0)}
 # The name and version in a "module:" line of INFO.
 _MODULE = re.compile(r"\bname=([^,]+),(?:[^,\n]*,)*?ver=(\d{1,19})")
 _BUILT_IN_MODULES = frozenset({"lua", "vectorset"})
+# The longest CLIENT PAUSE that counts as planned work. It is the highest --max-pause of `migrate`.
+_SHORT_PAUSE_SECONDS = 60
 
 Key = TypeVar("Key")
 Item = TypeVar("Item")
@@ -213,6 +215,21 @@ class View:
         if not self.me.slots:
             return True
         return not self.misconf
+
+    @property
+    def seconds_paused(self) -> int:
+        """For how much longer CLIENT PAUSE holds back writes to its slots. INFO shows that since Valkey 8.1.
+
+        The server's own pauses, in a failover or a slot move, have another reason.
+        """
+        if self.info.get("paused_reason") != "client_pause" or not self.me.slots:
+            return 0
+        return to_int(self.info.get("paused_timeout_milliseconds", "")) // 1000
+
+    @property
+    def is_left_paused(self) -> bool:
+        """Whether writes to its slots are paused for longer than any planned work takes."""
+        return self.seconds_paused > _SHORT_PAUSE_SECONDS
 
     @property
     def replica_quorum(self) -> tuple[int, int]:

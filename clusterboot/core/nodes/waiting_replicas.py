@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import replace
 from math import inf
 
 from clusterboot.core.nodes import replication_history as history
@@ -16,6 +17,7 @@ DISKLESS_SYNC = "repl-diskless-sync"
 SYNC_MAX_REPLICAS = f"{DISKLESS_SYNC}-max-replicas"
 # A sync delay of more than this many seconds is a "hold": it was set on purpose to keep full syncs waiting.
 HOLD_MIN_SECONDS = 600
+_IDLE_SECONDS = "master_last_io_seconds_ago"
 
 
 def has_hold_delay(view: View) -> bool:
@@ -33,6 +35,28 @@ def has_syncs_on_hold(view: View) -> bool:
 def rejects_reads(view: View) -> bool:
     """Whether a node is known to answer MASTERDOWN to everything that reads its keys or functions."""
     return view.me.is_replica and not view.in_sync and view.config.get(SERVE_STALE) == "no"
+
+
+def has_dead_link(info: Mapping[str, str], primary: View) -> bool:
+    """Whether the replica with this INFO reports a link that ended when its primary restarted.
+
+    A host that crashes closes no connection. So its replicas report their link as up, until one of their
+    packets is answered with a reset, or until repl-timeout has passed.
+    """
+    if info.get("master_link_status") != "up" or history.is_in_sync_with(info, primary.info):
+        return False
+    # The replication IDs also differ for a moment in a failover, but that leaves the link busy.
+    return 0 <= primary.uptime < to_int(info.get(_IDLE_SECONDS, ""))
+
+
+def with_dead_links_down(views: Views) -> Views:
+    """Return the views, in which each replica with a dead link looks as it will once it has noticed."""
+    corrected = {}
+    for name, view in views.items():
+        if has_dead_link(view.info, views.primary_of(view)):
+            link = {"master_link_status": "down", "master_link_down_since_seconds": view.info[_IDLE_SECONDS]}
+            corrected[name] = replace(view, info={**view.info, **link})
+    return views.with_views(corrected) if corrected else views
 
 
 def waiting_replicas(views: Views) -> Mapping[str, list[View]]:

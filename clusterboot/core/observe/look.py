@@ -17,6 +17,7 @@ from clusterboot.base.wording import duration, join_few
 from clusterboot.core.keys.key_copies import with_copy_of, with_shard_keys
 from clusterboot.core.nodes.tunnels import with_tunnel_advice
 from clusterboot.core.nodes.views import View, Views, group_pairs
+from clusterboot.core.nodes.waiting_replicas import with_dead_links_down
 from clusterboot.core.observe.reachable import find_misdirected
 from clusterboot.core.observe.silent_peers import disconnect_silent_peers
 from clusterboot.core.observe.survey import SMALL_CLUSTER, survey
@@ -220,6 +221,7 @@ async def _look_once(fleet: Asker, names: Iterable[str], until: float | None) ->
         end = inf if until is None else until
         views = await disconnect_silent_peers(fleet, views, len(silent), until=end)
     views = await find_misdirected(fleet, views, until)
+    views = with_dead_links_down(views)
     if any(view.key_count for view in views.values()):
         views = await with_shard_keys(fleet, views)
         views = await with_copy_of(fleet, views)

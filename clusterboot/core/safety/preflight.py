@@ -12,7 +12,7 @@ from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Se
 from functools import partial
 
 from clusterboot.base.addresses import BUS_OFFSET, is_loopback_address
-from clusterboot.base.command_lines import REBALANCE, RERUN_STATUS
+from clusterboot.base.command_lines import REBALANCE, RERUN_STATUS, call_line
 from clusterboot.base.slots import Slots
 from clusterboot.base.wording import join_few, join_words, with_verb
 from clusterboot.core.nodes import addressing
@@ -22,7 +22,7 @@ from clusterboot.core.nodes.versions import (
     bus_version_problems,
     replica_version_refusals,
 )
-from clusterboot.core.nodes.views import Peer, View, Views, group_pairs, to_int
+from clusterboot.core.nodes.views import Peer, View, Views, group_pairs, shows_failure, to_int
 from clusterboot.core.plan.steps import Meet
 from clusterboot.core.safety.held_syncs import OLD_KEYS_CAUTION, hold_warnings
 from clusterboot.core.safety.unlisted_nodes import UnknownId, start_empty_hint, unlisted_refusals
@@ -168,6 +168,7 @@ def node_warnings(
     yield from _databases_differ(views)
     yield from _keys_unchecked(views)
     yield from _failed_saves(views)
+    yield from _failed_aof_rewrites(views)
     yield from _open_slot_warnings(views)
 
 
@@ -247,6 +248,19 @@ def _failed_saves(views: Views) -> Iterator[Problem]:
         )
         hint = "check the server log; the usual cause is a full disk or missing permissions"
         yield warning("not-saved", message, names[0], hint=hint)
+
+
+def _failed_aof_rewrites(views: Views) -> Iterator[Problem]:
+    # Such a node still appends to its AOF, and takes writes. The status stays 'err' if the AOF is turned off.
+    with_aof = [view for view in views.values() if view.info.get("aof_enabled") == "1"]
+    if names := [view.name for view in with_aof if shows_failure(view.info, "aof_last_bgrewrite_status")]:
+        message = (
+            f"the last AOF rewrite failed on {join_few(names)} (INFO persistence), so the AOF may grow until "
+            "the disk is full."
+        )
+        hint = "fix the cause in the server log, usually a full disk or too little memory. Then run:"
+        commands = (call_line(names, "BGREWRITEAOF"),)
+        yield warning("not-saved", message, names[0], hint=hint, commands=commands)
 
 
 def _open_slot_warnings(views: Views) -> Iterator[Problem]:

@@ -11,13 +11,14 @@ from dataclasses import replace
 from clusterboot.base.wording import count_of, duration, join_few
 from clusterboot.core.control.grace import GRACE_SECONDS
 from clusterboot.core.control.revert import Configurator
-from clusterboot.core.diagnosis.reasons import with_memory_problems, with_reasons
+from clusterboot.core.diagnosis.blocked_writes import blocks_writes, with_blocked_writes
+from clusterboot.core.diagnosis.reasons import with_reasons
 from clusterboot.core.diagnosis.verdict import served_slots
 from clusterboot.core.goal.examine import Goal
 from clusterboot.core.nodes import borrowed
 from clusterboot.core.nodes.borrowed import Settings
 from clusterboot.core.nodes.leftover_settings import borrowed_setting_warnings
-from clusterboot.core.nodes.memory import is_full, memory_and_limit
+from clusterboot.core.nodes.memory import memory_and_limit
 from clusterboot.core.nodes.parsing import parse_info
 from clusterboot.core.nodes.views import View
 from clusterboot.core.observe.clone_search import find_clones
@@ -55,7 +56,8 @@ def preview(run: Run, goal: Goal) -> UpResult:
     forecast = run.rebalance.takeover_forecast or forecast_for(run, goal)
     result = result_so_far(run, goal.full_plan)
     verdict = with_reasons(result.verdict, goal.judge, goal.views, run.away)
-    verdict = with_memory_problems(verdict, goal.judge, goal.views)
+    if not run.mesh_only:
+        verdict = with_blocked_writes(verdict, goal.views)
     served = served_slots(goal.views, verdict.nodes, away={})
     # Omit the lost nodes named by --take-over, which the topology may still list.
     nodes = tuple(node for node in result.topology.nodes if node.name in goal.views)
@@ -99,7 +101,7 @@ def _planned_boost(run: Run, goal: Goal) -> BoostReport | None:
 async def final_result(run: Run, goal: Goal) -> UpResult:
     """Return the result of `up` once nothing is left to do.
 
-    If a node's memory is full, the result says that the cluster is Not Ready.
+    If a primary is full or left paused, the result says that the cluster is Not Ready.
     """
     # Search for clones again, because moving the slots may have taken hours since the first search.
     if run.rebalance.moved.slots:
@@ -108,12 +110,12 @@ async def final_result(run: Run, goal: Goal) -> UpResult:
             # The exit status of a refusal would promise that nothing was changed.
             raise error_from(problem._replace(exit=Exit.NODE) for problem in clones)
     result = result_so_far(run, run.initial_plan)
-    full = [view.name for view in goal.views.values() if is_full(view)]
-    if full:
-        # The views of these nodes may be old, so check that their memory is still full.
-        look = await look_at(run.fleet, full)
+    blocked = [view.name for view in goal.views.values() if blocks_writes(view)]
+    if blocked and not run.mesh_only:
+        # The views of these nodes may be old, so check that they still take no writes.
+        look = await look_at(run.fleet, blocked)
         views = goal.views.with_views(look.views)
-        verdict = with_memory_problems(result.verdict, goal.judge, views)
+        verdict = with_blocked_writes(result.verdict, views)
         result = result._replace(verdict=verdict)
     # Unless the cluster is empty, refresh the key counts. Replicas may have synced since INFO was read.
     if any(view.key_count for view in goal.views.values()):

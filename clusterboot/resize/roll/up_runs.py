@@ -47,14 +47,13 @@ async def wait_until_ready(request: RollRequest) -> UpResult:
         command = REBALANCE if needs_rebalance else UP
         hint = f"run '{command}' first"
         raise Refused.of("not-as-written", message, hint=hint)
-    if request.dry_run:
-        if not _can_roll(preview.verdict):
-            raise errors.error_from(preview.verdict.reasons)
-        return preview
+    result = preview
     # Even without any steps, `had_work` is true if a killed run has left settings lowered.
-    if preview.had_work or not _can_roll(preview.verdict):
-        return await run_up(request, request.topology)
-    return preview
+    if not request.dry_run and (preview.had_work or not _can_roll(preview.verdict)):
+        result = await run_up(request, request.topology)
+    if not _can_roll(result.verdict):
+        raise errors.error_from(result.verdict.reasons)
+    return result
 
 
 def _can_roll(verdict: Verdict) -> bool:

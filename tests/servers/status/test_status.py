@@ -13,7 +13,9 @@ from pathlib import Path
 import pytest
 
 from tests.harness.cli import launch
+from tests.harness.servers import AOF
 from tests.servers.conftest import Start, Take
+from tests.servers.disks import QUICK
 from tests.servers.pool import finish, problems, read_until, run
 from tests.servers.trio import on
 
@@ -212,3 +214,43 @@ def test_watch_continues_until_a_signal(any_nodes: Take, number: signal.Signals,
             ended = finish(process, 20)
     assert (ended.exit, ended.err, "Traceback" in ended.out) == (status, "", False)  # only a signal stops it
     assert node.changes() == {}
+
+
+def test_a_failed_aof_rewrite_is_a_warning_until_one_succeeds(start: Start) -> None:
+    node = start(1, kind="redis70", extra=AOF)
+    file = node.file()
+    node.ready_up(file)
+    obstacle = node.servers.home(0) / "appendonlydir/appendonly.aof.2.base.rdb"
+    obstacle.mkdir()  # a file cannot replace a directory
+    node.ok(0, "BGREWRITEAOF")
+    node.until(lambda: node.info(0, "persistence")["aof_last_bgrewrite_status"] == "err", "it fails")
+    [problem] = problems(run("status", file, "--check", "-o", "json", exit=1), "warnings", "not-saved")
+    obstacle.rmdir()
+    node.obey(file, problem)
+    node.until(lambda: node.info(0, "persistence")["aof_last_bgrewrite_status"] == "ok", "it has rewritten")
+    run("status", file, "--check")
+
+
+def test_a_primary_that_is_left_paused_is_not_ready_and_no_run_waits_for_it(start: Start) -> None:
+    node = start(2, kind="valkey91", extra=QUICK)
+    file = node.file(replicas=1)
+    node.ready_up(file)
+    node.ok(0, "CLIENT", "PAUSE", 60_000, "WRITE")  # the longest cutover
+    run("status", file, "--check")
+    node.ok(0, "CLIENT", "PAUSE", 600_000, "WRITE")
+    [reason] = problems(run("status", file, "--check", "-o", "json", exit=2), "reasons")
+    assert (reason["code"], reason["node"]) == ("writes-refused", node.addresses[0])
+    for command in (("up",), ("roll", "--dry-run", "--", "true", "{port}"), ("roll", "--", "true", "{port}")):
+        assert run(command[0], file, "-o", "json", *command[1:], exit=4).codes() == ["writes-refused"]
+    node.obey(file, reason)
+    run("status", file, "--check")
+
+
+def test_a_dead_replica_does_not_hide_why_a_full_primary_refuses_writes(start: Start) -> None:
+    two = start(2, extra=QUICK)
+    file = two.file(replicas=1)
+    two.ready_up(file)
+    two.servers.kill(1)
+    two.ok(0, "CONFIG", "SET", "maxmemory", 1)
+    assert "writes-refused" in run("status", file, "-o", "json", exit=5).codes("reasons")
+    assert "[writes-refused]" in run("status", file, "--check", exit=2).out

@@ -1,0 +1,64 @@
+"""Finds the primaries that take no writes because they are full or paused. Pure.
+
+`Judge` checks for neither, because `up` must not wait for them: it may have to move slots off a full node,
+and a pause may last for hours. Once its work is done, `up` reports them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from clusterboot.base.command_lines import REBALANCE, call_line
+from clusterboot.base.wording import duration, with_verb
+from clusterboot.core.diagnosis.verdict import Verdict
+from clusterboot.core.nodes.memory import is_full
+from clusterboot.core.nodes.views import View, Views
+from clusterboot.errors import Kind, Lasting, Problem, not_ready
+
+
+def blocks_writes(view: View) -> bool:
+    """Whether `blocked_write_problems` reports a node."""
+    return is_full(view) or view.is_left_paused
+
+
+def blocked_write_problems(views: Views) -> Iterator[Problem]:
+    """Yield a problem for the primaries whose memory is full, and one for those that are left paused."""
+    if full := [name for name, view in views.items() if is_full(view)]:
+        yield _full_problem(full)
+    if paused := [view for view in views.values() if view.is_left_paused]:
+        yield _paused_problem(paused)
+
+
+def with_blocked_writes(verdict: Verdict, views: Views) -> Verdict:
+    """Return the verdict, changed to not Ready if any primary is full or left paused."""
+    reasons = tuple(blocked_write_problems(views))
+    is_still_ready = verdict.ready and not reasons
+    return verdict._replace(ready=is_still_ready, reasons=(*verdict.reasons, *reasons))
+
+
+def _full_problem(names: Sequence[str]) -> Problem:
+    return not_ready(
+        "writes-refused",
+        f"{with_verb(names, 'rejects')} writes (OOM) because maxmemory has been reached and "
+        "maxmemory-policy leaves nothing to evict.",
+        names[0],
+        hint="raise maxmemory with CONFIG SET and in the config file, also on the replicas. Otherwise "
+        "delete keys, or move slots: add a node (or set "
+        f"'balance: memory' if other nodes have room), then run '{REBALANCE}'",
+        kind=Kind.MEMORY_FULL,
+        lasting=Lasting.UNTIL_FIXED,
+        hides=frozenset(),  # the default would hide "state-fail", which full memory does not cause
+    )
+
+
+def _paused_problem(paused: Sequence[View]) -> Problem:
+    names = [view.name for view in paused]
+    longest = duration(max(view.seconds_paused for view in paused))
+    return not_ready(
+        "writes-refused",
+        f"{with_verb(names, 'has')} paused all writes for another {longest} (CLIENT PAUSE).",
+        names[0],
+        hint="unless somebody still needs the pause, end it:",
+        commands=(call_line(names, "CLIENT UNPAUSE"),),
+        hides=frozenset(),
+    )
