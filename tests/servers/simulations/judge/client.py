@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import time
 from binascii import crc_hqx
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -17,6 +18,7 @@ from tests.servers.simulations.judge.cluster import Cluster
 
 _PATIENCE_SECONDS = 2.0
 _MAX_REDIRECTS = 5
+_SESSION_MILLISECONDS = 2000
 
 
 @dataclass(frozen=True)
@@ -85,6 +87,14 @@ class Queue:
             elif not isinstance(reply, Error):
                 self.jobs[key] = False
                 self.vanished += reply == 0
+
+    def open_sessions(self, how_many: int) -> None:
+        """Add keys that soon expire, and that nobody misses. An empty shard stays empty."""
+        if not self.length:
+            return
+        keys = [f"{self.tag}session:{number:0300}" for number in range(how_many)]
+        for start in range(0, how_many, 500):
+            self.send([("SET", key, "x", "PX", _SESSION_MILLISECONDS) for key in keys[start : start + 500]])
 
     def state_at(self, address: str) -> str:
         """Write to the shard through `address`. This leaves no key, so an empty shard stays empty."""
@@ -166,8 +176,20 @@ class Client:
             primaries=primaries,
             down=frozenset(down),
             out_of_sync=frozenset(out_of_sync),
-            is_settled=not (down or out_of_sync or has_chain) and why_not_ready(addresses) is None,
+            is_settled=not (down or out_of_sync or has_chain) and _has_working_mesh(addresses),
         )
+
+
+def _has_working_mesh(addresses: Sequence[str]) -> bool:
+    """A node lists a link as connected while it still dials a host that was silent. Its ping is then old."""
+    if why_not_ready(addresses):
+        return False
+    for address in addresses:
+        [nodes] = _ask(address, [("CLUSTER", "NODES")])
+        sent_at = [int(line.split()[4]) / 1000 for line in (nodes or "").splitlines()]
+        if any(0 < seconds < time.time() - _PATIENCE_SECONDS for seconds in sent_at):
+            return False
+    return True
 
 
 def _state_of(queue: Queue, replies: dict[str, Any]) -> str:

@@ -15,6 +15,8 @@ from tests.harness.netns import Hosts
 from tests.harness.servers import AOF, RDB, Servers
 
 _PERSISTENCE = {"aof": AOF, "rdb": RDB, "neither": ()}
+# The deletions of this many sessions overflow the default replication backlog.
+MANY_SESSIONS = 6000
 
 
 @dataclass(frozen=True)
@@ -25,6 +27,8 @@ class Shape:
     persistence: tuple[str, ...]  # for each node
     sync_delay: int
     is_busy: bool  # whether the client writes all the time, or only between the steps
+    goes_silent: bool  # whether a host that is down drops packets, instead of refusing connections
+    sessions: int  # how many keys with a short TTL a shard with jobs gets just before the event
 
 
 def draw_shape(random: Random) -> Shape:
@@ -40,6 +44,8 @@ def draw_shape(random: Random) -> Shape:
         persistence=tuple(random.choices(kinds, k=count)),
         sync_delay=random.choice([0, 5]),
         is_busy=random.random() < 0.5,
+        goes_silent=random.random() < 0.3,
+        sessions=random.choice([0, 0, 0, 50, MANY_SESSIONS]),
     )
 
 
@@ -84,6 +90,10 @@ class Cluster(Hosts):
     def uptime(self, index: int) -> int:
         return int(re.findall(r"uptime_in_seconds:(\d+)", self.call(index, "INFO", "server"))[0])
 
+    def is_nearly_full(self, index: int) -> bool:
+        info = dict(re.findall(r"(\w+):(\d+)\r", self.call(index, "INFO", "memory")))
+        return 0 < 0.97 * int(info["maxmemory"]) < int(info["used_memory"])
+
     def crash(self, index: int) -> None:
         super().crash(index)
         self.crashed.add(index)
@@ -107,6 +117,11 @@ class Cluster(Hosts):
             self.started_from[index] = "rdb" if (home / "dump.rdb").exists() else "nothing"
         self.restart(index)
 
+    def silence(self, host: int) -> None:
+        """Let no packet in or out, until `mend`."""
+        for out in (False, True):
+            self.drop(host, "", out=out)
+
     def delete_files(self, index: int, *, keep_nodes_conf: bool) -> None:
         kept = ("log", "nodes.conf") if keep_nodes_conf else ("log",)
         for path in self.home(index).iterdir():
@@ -116,6 +131,10 @@ class Cluster(Hosts):
                 shutil.rmtree(path)
             else:
                 path.unlink()
+
+    def forget_announced_ip(self, index: int) -> None:
+        """From its next start on, let a server find out its own address."""
+        self.options[index] += ["--cluster-announce-ip", ""]
 
     def give_new_address(self, host: int, *, old_one_refuses: bool) -> None:
         """Move a host whose servers are stopped. Packets to the old address are refused, or else dropped."""

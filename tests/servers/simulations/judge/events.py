@@ -34,6 +34,16 @@ def begin(story: Story) -> None:
         story.note("the client finishes some jobs, and adds as many")
         story.client.turn_over(20)
     story.first_primaries = story.wait_for(lambda finding: finding.is_settled).primaries
+    for queue in story.client.queues:
+        queue.open_sessions(story.cluster.shape.sessions)
+
+
+def follow_up(story: Story) -> None:
+    """Perhaps do what must neither end an alarm nor raise one. Both steps can cause a MEET."""
+    if story.cluster.shape.goes_silent and story.cluster.node_timeout * 1000 == SHORT_TIMEOUT:
+        _reboot_a_replica(story)
+    if story.random.random() < 0.5:
+        _run_up_and_check(story)
 
 
 def crash(story: Story) -> None:
@@ -46,6 +56,7 @@ def crash(story: Story) -> None:
 def restart_cleanly(story: Story) -> None:
     nodes = _choose_nodes(story)
     _shut_down(story, nodes)
+    _go_silent(story, nodes)
     _stay_down(story)
     _start(story, nodes)
 
@@ -108,6 +119,26 @@ def move_a_host(story: Story) -> None:
     story.check()
 
 
+def move_all_hosts(story: Story) -> None:
+    """As containers do. The nodes stay apart until `up` rejoins them, and one may lose its data."""
+    cluster = story.cluster
+    victim, *_ = _choose_shard(story)
+    story.is_routine = False
+    # Each primary stops first, which lets its replicas catch up.
+    _shut_down(story, sorted(range(len(cluster)), key=lambda node: node not in story.first_primaries))
+    if story.random.random() < 0.5:
+        story.note(f"the data files of {victim} are lost")
+        cluster.delete_files(victim, keep_nodes_conf=True)
+    story.note("all hosts move")
+    for host in range(cluster.shape.hosts):
+        cluster.give_new_address(host, old_one_refuses=not cluster.shape.goes_silent)
+    story.write_topology()
+    for node in range(len(cluster)):
+        cluster.forget_announced_ip(node)
+        cluster.start(node)
+    _run_up_and_check(story)
+
+
 def run_out_of_memory(story: Story) -> None:
     cluster = story.cluster
     queue = story.random.choice(story.client.queues)
@@ -145,6 +176,7 @@ EVENTS = (
     Event(lose_data, 4),
     Event(freeze, 2),
     Event(move_a_host, 3, [SHORT_TIMEOUT]),
+    Event(move_all_hosts, 3),
     Event(run_out_of_memory, 1),
     Event(do_routine_work, 2, [LONG_TIMEOUT]),
 )
@@ -158,15 +190,18 @@ def _choose_shard(story: Story) -> list[int]:
 
 
 def _choose_nodes(story: Story) -> list[int]:
-    """Return a primary, a replica, or all nodes of a host."""
+    """Return a primary, a replica, or all nodes of a host. Only a whole host goes silent."""
     primary, *replicas = _choose_shard(story)
     host = story.cluster.nodes_on(story.cluster.host_of(primary))
+    if story.cluster.shape.goes_silent:
+        return host
     return story.random.choice([[primary], [primary], [primary], replicas[:1] or [primary], host, host])
 
 
 def _crash(story: Story, nodes: Sequence[int]) -> None:
     story.is_routine = False
     story.note(f"{nodes} crash")
+    _go_silent(story, nodes)
     for node in nodes:
         story.cluster.crash(node)
 
@@ -175,6 +210,12 @@ def _shut_down(story: Story, nodes: Sequence[int]) -> None:
     story.note(f"{nodes} shut down")
     for node in nodes:
         story.cluster.shut_down(node)
+
+
+def _go_silent(story: Story, nodes: Sequence[int]) -> None:
+    if story.cluster.shape.goes_silent:
+        story.note("their host is silent")
+        story.cluster.silence(story.cluster.host_of(nodes[0]))
 
 
 def _stay_down(story: Story) -> None:
@@ -186,6 +227,7 @@ def _stay_down(story: Story) -> None:
 
 
 def _start(story: Story, nodes: Sequence[int]) -> None:
+    story.cluster.mend(story.cluster.host_of(nodes[0]))
     for node in nodes:
         story.cluster.start(node)
         story.note(f"{node} has started from {story.cluster.started_from[node]}")
@@ -199,6 +241,27 @@ def _recover(story: Story) -> None:
         return
     story.check()
     story.wait_for(lambda finding: finding.is_settled)
+    story.check()
+
+
+def _reboot_a_replica(story: Story) -> None:
+    """A replica restarts, and is silent in between. Since Valkey 8.1, its peers then send it a MEET."""
+    cluster = story.cluster
+    finding = story.client.find()
+    replicas = sorted(set(range(len(cluster))) - finding.primaries)
+    if not (replicas and finding.is_settled):
+        return
+    replica = story.random.choice(replicas)
+    _shut_down(story, [replica])
+    ports = f"{{ {cluster.ports[replica]}, {cluster.ports[replica] + 10_000} }}"
+    cluster.drop(cluster.host_of(replica), f"tcp dport {ports}")
+    story.check()
+    _start(story, [replica])
+
+
+def _run_up_and_check(story: Story) -> None:
+    story.try_up()
+    story.wait_for(lambda finding: finding.is_settled and finding.all_work)
     story.check()
 
 

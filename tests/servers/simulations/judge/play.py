@@ -7,7 +7,7 @@ from random import Random
 from typing import NamedTuple
 
 from tests.servers.simulations.judge.cluster import Cluster, draw_shape
-from tests.servers.simulations.judge.events import EVENTS, begin
+from tests.servers.simulations.judge.events import EVENTS, begin, follow_up
 from tests.servers.simulations.judge.story import THIS_BUILD, Builds, Story
 from tests.servers.simulations.judge.table import WRONG, Verdict
 
@@ -49,6 +49,7 @@ def play(seed: int, other_builds: Builds | None = None) -> Result:
             verdicts = story.verdicts
             begin(story)
             event.play(story)
+            follow_up(story)
         assert story.judged_count > 1, "no check was judged after the first one"
         unjudged_count = story.unjudged_count
         has_finished = True

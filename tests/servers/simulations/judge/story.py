@@ -60,6 +60,14 @@ class Story:
     def clusterboot(self, *arguments: object) -> None:
         self.cluster.clusterboot(*map(str, arguments))
 
+    def try_up(self) -> None:
+        """Run `up`, which may refuse, or fail to repair the cluster."""
+        command = [*THIS_BUILD, "up", str(self.file), "--timeout", "30", "-o", "json"]
+        done = subprocess.run(command, capture_output=True, timeout=HANG_SECONDS, check=False)
+        codes = [problem["code"] for problem in json.loads(done.stdout)["errors"]]
+        self.note(f"up exits with {done.returncode} {codes}")
+        assert done.returncode in (0, 3, 4, 5), done.stderr
+
     def let_time_pass(self) -> None:
         """Let a moment pass, in which a busy client works."""
         if self.cluster.shape.is_busy:

@@ -8,7 +8,7 @@ from math import inf
 from typing import Any, NamedTuple
 
 from tests.servers.simulations.judge.client import Finding, Queue
-from tests.servers.simulations.judge.cluster import Cluster
+from tests.servers.simulations.judge.cluster import MANY_SESSIONS, Cluster
 
 # A waiting replica has keys that its primary lacks.
 _LAST_COPY_CODES = {"primary-emptied", "replica-newer", "keys-given-away"}
@@ -56,6 +56,7 @@ class Shard:
         self.has_intact_replica = bool(waiting - cluster.started_from.keys())
         self.had_replica_behind = bool(members & set(moment.cut_off))
         in_sync = members - finding.primaries - finding.down - finding.out_of_sync
+        self.has_many_sessions = not self.is_empty and cluster.shape.sessions == MANY_SESSIONS
         self.has_witness = bool(in_sync - cluster.started_from.keys())
         addresses = [cluster.addresses[node] for node in members]
         self.loss_codes = set()
@@ -167,6 +168,9 @@ def _all_well(moment: Moment) -> str | None:
         return None
     suspected = [shard for shard in moment.shards if shard.loss_codes]
     if moment.answer.level == "CRITICAL":
+        if "writes-refused" in moment.answer.codes:
+            is_nearly_full = any(map(moment.cluster.is_nearly_full, moment.finding.primaries))
+            return "needless CRITICAL: a full primary has only just made room" if is_nearly_full else WRONG
         return _worst([_why_critical(shard, moment) for shard in suspected])
     if moment.answer.level == "UNKNOWN":
         return WRONG
@@ -198,6 +202,8 @@ def _why_warned(shard: Shard) -> str:
         return "needless WARNING: a crash loses nothing"
     if shard.started_from and shard.had_replica_behind:
         return "needless WARNING: a replica was behind at a clean restart"
+    if shard.started_from == "rdb" and shard.has_many_sessions:
+        return "needless WARNING: many keys expire during a clean restart"
     return WRONG
 
 
