@@ -15,8 +15,8 @@ from tests.harness import netns
 from tests.servers.simulations.judge.play import kind_of, play
 from tests.servers.simulations.judge.table import ROWS, WRONG
 
-# Lost files, a crash with RDB files and one without, and an old address: one on each kind of server.
-FEW_SEEDS = (280, 217, 106, 259)
+# Lost files and a MEET, a crash with RDB files and one without, and an old address: one on each kind of server.
+FEW_SEEDS = (34, 175, 136, 77)
 ALWAYS_OK = ["sh", "-c", f"echo '{json.dumps({'errors': [], 'warnings': []})}'"]
 
 pytestmark = pytest.mark.network

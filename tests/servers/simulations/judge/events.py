@@ -120,15 +120,16 @@ def move_a_host(story: Story) -> None:
 
 
 def move_all_hosts(story: Story) -> None:
-    """As containers do. The nodes stay apart until `up` rejoins them, and one may lose its data."""
+    """As containers do. The nodes stay apart until `up` rejoins them, and some may lose their data."""
     cluster = story.cluster
-    victim, *_ = _choose_shard(story)
+    shard = _choose_shard(story)
     story.is_routine = False
     # Each primary stops first, which lets its replicas catch up.
     _shut_down(story, sorted(range(len(cluster)), key=lambda node: node not in story.first_primaries))
-    if story.random.random() < 0.5:
-        story.note(f"the data files of {victim} are lost")
-        cluster.delete_files(victim, keep_nodes_conf=True)
+    # `up` refuses while a replica has the last copy, so it goes ahead only if the whole shard is empty.
+    for node in story.random.choice([[], shard[:1], shard, shard]):
+        story.note(f"the data files of {node} are lost")
+        cluster.delete_files(node, keep_nodes_conf=True)
     story.note("all hosts move")
     for host in range(cluster.shape.hosts):
         cluster.give_new_address(host, old_one_refuses=not cluster.shape.goes_silent)

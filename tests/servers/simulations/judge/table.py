@@ -148,6 +148,8 @@ def _why_missed(shard: Shard, moment: Moment) -> str:
     if shard.started_from == "nothing":
         if is_old_version and moment.cluster.call(shard.primary, "DBSIZE"):
             return "missed: an emptied shard with new keys on Redis 6.2"
+        if is_old_version and "_meet_" in moment.cluster.call(shard.primary, "CLUSTER", "INFO"):
+            return "missed: an emptied shard after a MEET on Redis 6.2"
         others = [other for other in moment.shards if other.started_from != "nothing"]
         if not shard.has_witness and all(other.is_empty for other in others):
             return "missed: an emptied shard without a witness, and no other has keys"
