@@ -84,12 +84,11 @@ _HISTORY_COMMANDS = {
 _PROMOTING_COMMANDS = ("cluster|failover", "cluster|reset")
 _IMPORTING_COMMANDS = ("restore", "restore-asking", "cluster|syncslots")
 # A node gets its first slots or its first primary through one of these commands. An election needs no entry,
-# because only a replica is elected.
+# because only a replica is elected. An atomic move shows as SYNCSLOTS, unlike a mere look at its status.
 _ROLE_COMMANDS = (
     "cluster|addslots",
     "cluster|addslotsrange",
     "cluster|setslot",
-    "cluster|migration",
     "cluster|syncslots",
     "cluster|replicate",
 )

@@ -6,6 +6,7 @@ import pytest
 
 from clusterboot.core.diagnosis.blocked_writes import blocked_write_problems
 from clusterboot.core.diagnosis.health import service_of
+from clusterboot.core.diagnosis.verdict import served_slots
 from clusterboot.data.migrate.cutover_timing import LONGEST_PAUSE
 from tests.core.goal.live_clusters import running
 
@@ -30,6 +31,7 @@ def test_only_a_primary_that_is_left_paused_is_critical(name, reason, seconds, c
     views = paused(name, reason, seconds)
     assert [problem.node for problem in blocked_write_problems(views)] == (["p1"] if counts else [])
     assert service_of(views, {}, views.id_by_name, mesh_only=False).level == ("critical" if counts else "ok")
+    assert (served_slots(views, {}, {}) is None) == counts, "if only reads work, no slots count as served"
 
 
 def test_the_hint_ends_the_pause():

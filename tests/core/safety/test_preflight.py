@@ -307,6 +307,11 @@ UNFORTUNATE: dict[str, dict[str, dict[str, str]]] = {
     "different major versions": {"b": {"redis_version": "8.0.6"}},
     "a save has failed": {"b": {"aof_last_write_status": "err"}},
     "a snapshot has failed": {"b": {"rdb_last_bgsave_status": "err"}},
+    "an AOF rewrite has failed, also where the AOF is now off": {
+        "a": {"aof_enabled": "0", "aof_last_bgrewrite_status": "err"},
+        "b": {"aof_enabled": "1", "aof_last_bgrewrite_status": "err"},
+        "c": {"aof_enabled": "1", "aof_last_bgrewrite_status": "ok"},
+    },
 }
 
 

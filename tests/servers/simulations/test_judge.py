@@ -15,7 +15,7 @@ from tests.harness import netns
 from tests.servers.simulations.judge.play import kind_of, play
 from tests.servers.simulations.judge.table import ROWS, WRONG
 
-# Lost files and a MEET, a crash with RDB files and one without, and an old address: one on each kind of server.
+# One on each kind of server: lost files and a MEET, a crash with RDB files, one without, and an old address.
 FEW_SEEDS = (34, 175, 136, 77)
 ALWAYS_OK = ["sh", "-c", f"echo '{json.dumps({'errors': [], 'warnings': []})}'"]
 

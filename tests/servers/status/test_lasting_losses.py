@@ -37,6 +37,10 @@ def test_a_meet_does_not_end_the_alarm(cluster, kind, persistence, code):
     two.ok(0, "CLUSTER", "MEET", "127.0.0.1", two.ports[1])
     two.until(lambda: "meet_received" in two.ok(1, "CLUSTER", "INFO"), "the MEET has arrived")
     assert f"[{code}]" in run("status", two.path, "--check", exit=2).out
+    # Nor do the commands that other runs send, which include harmless forms of those that assign slots.
+    two.backup(exit=None)
+    two.up(two.file(nodes=two.entries(weight=[1, 2])), "--rebalance", "--dry-run", exit=None)
+    assert f"[{code}]" in run("status", two.path, "--check", exit=2).out
 
 
 @pytest.mark.parametrize("kind", ["redis70", "redis810", "valkey91"])
