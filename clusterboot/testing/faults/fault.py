@@ -65,9 +65,10 @@ async def _heal(cluster: LocalCluster, _: Fault, deadline: Deadline) -> None:
     """Bring back every server, close all open slots, and return once the cluster is Ready."""
     fleet = cluster.fleet
     servers = cluster.servers
-    look = await cluster.look()
-    # Read the states only after the look, because a signal that the test has just sent takes effect later.
     states = server_states(servers)
+    look = await cluster.look([name for name in servers if states[name] == "running"])
+    if look.away:  # a signal that the test has just sent may have taken effect only now
+        states = server_states(servers)
     paused = [servers[name] for name in servers if states[name] == "paused"]
     stopped = [servers[name] for name in servers if states[name] == "stopped"]
     for server in stopped:
