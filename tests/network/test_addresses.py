@@ -138,7 +138,9 @@ def test_a_blocked_bus_port_is_only_a_warning_while_clients_are_served(kind: str
         hosts.clusterboot("up", hosts.file())
         hosts.drop(0, "tcp dport 16379")
         wait_for_check(hosts, "WARNING: all slots served; a most likely cannot be reached on its bus port")
-        assert "pong-overdue" in hosts.clusterboot("status", hosts.file(), "-o", "json").codes("warnings")
+        # Plain `status` may catch the moment between two attempts to dial, and is then not Ready.
+        checked = hosts.clusterboot("status", hosts.file(), "--check", "-o", "json", exit=1)
+        assert "pong-overdue" in checked.codes("warnings")
         hosts.mend(0)
         wait_for_check(hosts, "OK")
 

@@ -181,7 +181,7 @@ def _primary_lost(replica: _Replica) -> Iterator[Problem]:
 def _missed_restart(replica: _Replica) -> Iterator[Problem]:
     if replica.primary_view and has_dead_link(replica.info, replica.primary_view):
         detail = " yet. It has not noticed that its primary has restarted (INFO replication)"
-        hint = "check again in a minute; it reconnects by itself, at the latest after repl-timeout"
+        hint = "check again in a minute; it reconnects on its own, at the latest after repl-timeout"
         yield replica.sync_problem("replica-waits", detail, hint)
 
 

@@ -65,7 +65,8 @@ def test_a_backup_warns_of_the_loss_and_an_earlier_one_repairs_it(cluster):
     assert two.backup("after").named("warnings") == [("shard-emptied", two.addresses[1], None)]
 
     restored = two.restore(two.folder / "before/2.rdb", "--existing", "keep")
-    assert (two.keys(), two.on_primaries("FCALL", "answer", 0)) == (KEYS, [43, 42])
+    assert two.keys() == KEYS
+    assert [two.ok(index, "FCALL", "answer", 0) for index in range(2)] == [43, 42]
     [warning] = problems(restored, "warnings", "functions-differ")
     assert f"is restored only on {two.addresses[1]}," in warning["message"]
     assert two.backup("repaired").codes("warnings") == []
