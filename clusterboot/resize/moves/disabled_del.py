@@ -1,7 +1,7 @@
 """Refuses to move keys out of a shard in which `rename-command` has disabled or renamed DEL.
 
-By any method, a source logs and replicates a moved key as DEL. An AOF with an unknown command does not load,
-and a replica skips that command, and keeps the key. ACL rules apply to neither, so `-del` does no harm.
+A source logs and replicates a moved key as DEL. An AOF with an unknown command does not load, and a replica
+skips that command and keeps the key. ACL rules apply to neither, so `-del` does no harm.
 """
 
 from __future__ import annotations
@@ -36,8 +36,12 @@ async def disabled_del_refusals(
     if not lacking:
         return []
     message = f"{with_verb(lacking, 'lacks')} the command DEL, so moving keys would damage AOFs and replicas."
-    hint = "remove 'rename-command DEL' on all nodes, and restart them. If DEL has a secret name, first stop "
-    hint += "using it, and rewrite each AOF (BGREWRITEAOF). Give applications the ACL rule -del instead"
+    # Restarted by hand, a primary without persistence would empty its replicas.
+    hint = (
+        "remove 'rename-command DEL' on all nodes, and restart them, with 'roll' if they have replicas. If "
+        "DEL has a secret name, first stop using it, and rewrite each AOF (BGREWRITEAOF). Give applications "
+        "the ACL rule -del instead"
+    )
     return [refusal("del-disabled", message, lacking[0], hint=hint)]
 
 

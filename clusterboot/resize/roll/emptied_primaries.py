@@ -1,8 +1,8 @@
 """Explains that a primary which `roll` empties can turn into a replica. Pure.
 
 A server makes a primary that loses its last slot a replica of the new owner. `up` turns that off during the
-move, which takes CONFIG. `roll` does not make the node a primary again: it would still have another shard's
-keys on disk, and its restart could bring deleted ones back.
+move, which takes CONFIG. `roll` does not make the node a primary again, because that could bring deleted
+keys back. That is left to `up --rebalance`.
 """
 
 from __future__ import annotations

@@ -36,7 +36,7 @@ _MAX_REDIRECT_SECONDS = 10.0
 
 @asynccontextmanager
 async def noticing_demotion(request: RollRequest, step: Restart, before: Views) -> AsyncIterator[None]:
-    """If `up` refuses to go on because an emptied primary has become a replica, report that instead."""
+    """If the server has made an emptied primary a replica, report that instead of the refusal from `up`."""
     try:
         yield
     except ClusterbootError as error:
