@@ -109,7 +109,10 @@ async def _send_claims(
 
 
 async def send_meet(fleet: Asker, sender: View, receiver: View) -> None:
-    """Have `sender` send a MEET to `receiver`. The MEET carries the sender's slot claims."""
+    """Have `sender` send a MEET to `receiver`. The MEET carries the sender's slot claims.
+
+    On Redis 7.0, the receiver then closes the sender's existing link, which takes 0.1 s to reopen.
+    """
     peers = await read_peers(fleet, sender, receiver)
     for peer in peers:
         if peer.id == receiver.id:

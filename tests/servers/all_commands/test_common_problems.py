@@ -21,6 +21,7 @@ import pytest
 from tests.conftest import need
 from tests.harness.certs import Pki
 from tests.harness.cli import run
+from tests.harness.ready import wait_ready
 from tests.harness.servers import free_ports
 from tests.servers.all_commands.scene import FILE, Scene
 
@@ -380,6 +381,8 @@ def rebalance_killed(scene: Scene) -> None:  # redis/redis#2776
     scene.edit(nodes=scene.nodes.entries(slots=OTHER_SLOTS))
     run("MIGRATE", "answered", "up", FILE, "--rebalance", module=SIGNALLED, exit=-9)
     assert "->-" in scene.nodes.ok(0, "CLUSTER", "NODES")
+    # The run has just sent MEETs to b (`moves/claims`), after which the senders reopen their links to it.
+    wait_ready(scene.names)
     scene.reports(0, "status", FILE)
     scene.says("slots-open", "from a to b")
     scene.paste()
