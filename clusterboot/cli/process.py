@@ -12,7 +12,7 @@ import select
 import signal
 import sys
 from collections.abc import Callable, Coroutine, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from typing import Any, NoReturn, TextIO, TypeVar
 
 from clusterboot.base.background import call_with_timeout
@@ -214,52 +214,64 @@ def run_async(main: Coroutine[Any, Any, T]) -> T:
 
     Raises Interrupted after a signal, once the cleanup is done. A second signal has no effect.
     """
+    # A signal may keep `main` from starting. Close it then, or Python warns that it was never awaited.
+    with closing(main), _collecting_signals() as signals:
+        check_interrupted()
+        return _run_until_signal(main, signals)
+
+
+@contextmanager
+def _collecting_signals() -> Iterator[list[int]]:
+    """Make signals raise nothing, and only add them to a list. An exception could leave a loop half built."""
+    signals: list[int] = []
+    previous_handlers = {signum: signal.getsignal(signum) for signum in stop_signals()}
+    try:
+        for signum in previous_handlers:
+            signal.signal(signum, lambda number, _: signals.append(number))
+        yield signals
+    finally:
+        # Restore the handlers, or ignore further signals if one was caught. The event loop has reset the
+        # handlers to their defaults, so the next signal would kill the process without any cleanup.
+        was_signaled = bool(signals or _caught_signals)
+        for signum, handler in previous_handlers.items():
+            signal.signal(signum, signal.SIG_IGN if was_signaled else handler)
+
+
+def _run_until_signal(main: Coroutine[Any, Any, T], signals: list[int]) -> T:
+    """Run `main` in a new event loop, which takes over adding to `signals`. The first one cancels `main`."""
     # Import asyncio late: --version does not need it, and `run` starts its servers before it needs asyncio.
     import asyncio
 
-    if _caught_signals:
-        # `check_interrupted` is about to raise. Close `main`, or Python warns that it was never awaited.
-        main.close()
-    check_interrupted()
-    canceled_by: list[signal.Signals] = []  # `stop` adds the first signal that arrives, and no other
-    previous_handlers = {signum: signal.getsignal(signum) for signum in stop_signals()}
-
-    async def run_until_signal() -> T:
+    async def run_with_handlers() -> T:
         loop = asyncio.get_running_loop()
         task = asyncio.current_task()
         assert task is not None
 
-        def stop(signum: signal.Signals) -> None:
-            if not canceled_by:
-                canceled_by.append(signum)
+        def stop(signum: int) -> None:
+            if not signals:
+                signals.append(signum)
                 task.cancel()
 
-        for signum in previous_handlers:
+        for signum in stop_signals():
             loop.add_signal_handler(signum, stop, signum)
+        if signals:  # it arrived before the loop had its handlers
+            raise asyncio.CancelledError
         return await main
 
     try:
-        return asyncio.run(run_until_signal())
+        return asyncio.run(run_with_handlers())
     except asyncio.CancelledError:
-        if not canceled_by:
+        if not signals:
             raise
-        raise interrupted_error(canceled_by[0]) from None
+        raise interrupted_error(signals[0]) from None
     except Interrupted as error:
-        if not canceled_by:
-            # The signal arrived before the loop had its handlers, so `_interrupt` raised this error.
-            main.close()
+        if not signals:
             raise
         # `main` turned its cancellation into this error, which does not name the signal yet.
-        stopped = interrupted_error(canceled_by[0], error.problems, error.activity)
+        stopped = interrupted_error(signals[0], error.problems, error.activity)
         stopped.warnings = error.warnings
         stopped.partial_result = error.partial_result
         raise stopped from None
-    finally:
-        # Restore the handlers, or ignore further signals if one was caught. The event loop has reset the
-        # handlers to their defaults, so the next signal would kill the process without any cleanup.
-        was_signaled = bool(canceled_by or _caught_signals)
-        for signum, handler in previous_handlers.items():
-            signal.signal(signum, signal.SIG_IGN if was_signaled else handler)
 
 
 def interrupted_error(signum: int, problems: Sequence[Problem] = (), activity: str = "") -> Interrupted:

@@ -7,6 +7,7 @@ import json
 import os
 import re
 import signal
+import subprocess
 import sys
 from collections.abc import Callable
 from contextlib import suppress
@@ -52,6 +53,26 @@ for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, sig
 print("there", flush=True)
 while True:
     time.sleep(0.1)
+"""
+# Gets SIGTERM at the first audit event of this name in `run_async`. Prints the exit status, and whether a
+# second signal is ignored, because it would end the cleanup.
+SIGNALLED_AT = """
+import signal, sys
+from clusterboot.cli import process
+from clusterboot.errors import Interrupted
+async def work():
+    print("started")
+def strike(event, arguments):
+    if event in moments:
+        moments.clear()
+        signal.raise_signal(signal.SIGTERM)
+moments = sys.argv[1:]
+process.catch_signals()
+sys.addaudithook(strike)
+try:
+    process.run_async(work())
+except Interrupted as error:
+    print(int(error.exit), signal.getsignal(signal.SIGINT) is signal.SIG_IGN)
 """
 TOPOLOGY = """
 version: 1
@@ -269,23 +290,15 @@ def test_a_signal_whose_exception_is_swallowed_ends_the_run(monkeypatch: pytest.
         process.run_async(asyncio.sleep(0))
 
 
-def test_a_signal_while_the_event_loop_starts_is_not_a_defect(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(process, "_caught_signals", [])
-    handlers = {number: signal.getsignal(number) for number in process.stop_signals()}
-
-    def signal_first(coroutine):
-        coroutine.close()
-        signal.raise_signal(signal.SIGTERM)
-
-    monkeypatch.setattr(asyncio, "run", signal_first)
-    try:
-        process.catch_signals()
-        with pytest.raises(Interrupted, match="SIGTERM"):
-            process.run_async(asyncio.sleep(0))
-        assert signal.getsignal(signal.SIGINT) is signal.SIG_IGN, "a second signal would end the cleanup"
-    finally:
-        for number, handler in handlers.items():
-            signal.signal(number, handler)
+@pytest.mark.parametrize("moment", ["import", "socket.__new__"], ids=["importing asyncio", "creating it"])
+def test_a_signal_while_the_event_loop_starts_prints_no_warning(moment: str) -> None:
+    done = subprocess.run(
+        [sys.executable, "-W", "error", "-c", SIGNALLED_AT, moment],
+        capture_output=True,
+        text=True,
+        timeout=60,
+    )
+    assert (done.stdout, done.stderr) == ("143 True\n", "")
 
 
 @pytest.mark.parametrize(("number", "status"), [(10, 138), (30, 158)], ids=["Linux", "macOS"])
