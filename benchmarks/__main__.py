@@ -64,8 +64,8 @@ def main() -> int:
                 listed = [target.document() for target in targets[name]]
                 document = {"commit": _commit(), "machine": _machine(), name: measured, "targets": listed}
                 (given.out / f"{name}.json").write_text(json.dumps(document, indent=1) + "\n")
-                if name in chart.CHARTS:
-                    (given.out / f"{name}.svg").write_text(chart.draw(name, given.out))
+                if name == "forming":
+                    chart.write(given.out)
     return 0 if all(target.met for target in compared) else 1
 
 

@@ -1,8 +1,8 @@
-"""The charts of the benchmarks, as plain SVG, drawn from the rows of the JSON files.
+"""The README's chart of the benchmark `forming`, as plain SVG, drawn from the rows of its JSON file.
 
     python -m benchmarks.chart
 
-redraws them without measuring anything.
+redraws it without measuring anything.
 """
 
 from __future__ import annotations
@@ -15,7 +15,6 @@ from html import escape
 from pathlib import Path
 from typing import Any
 
-from benchmarks.phases import PHASES
 from benchmarks.targets import SERVER_NAMES
 
 Rows = Sequence[Mapping[str, Any]]
@@ -24,8 +23,8 @@ Panels = dict[str, dict[str, dict[str, float | None]]]
 
 RESULTS = Path(__file__).parent / "results"
 FORMING_SIZES = (6, 60)
-_GREY, _GREEN, _BLUE = "#848d97", "#238636", "#1f6feb"
-_COLORS = {"redis-cli": _GREY, "clusterboot": _GREEN, "servers": _BLUE, "agreed": _GREEN, "ready": _BLUE}
+_GREY, _GREEN = "#848d97", "#238636"
+_COLORS = {"redis-cli": _GREY, "clusterboot": _GREEN}
 # Narrow, so that the text can still be read on a phone.
 _WIDTH, _MARGIN, _LEFT, _AXIS, _LINE = 630, 8, 135, 350, 17
 # The background is part of the chart, because the browser's theme may differ from that of the page.
@@ -50,56 +49,10 @@ def forming(rows: Rows) -> str:
     )
 
 
-def joining(rows: Rows) -> str:
-    """Return the chart of nodes that join a live cluster."""
-    legend = {"agreed": "all nodes agree on the new node", "ready": "the cluster is Ready"}
-    panels: Panels = defaultdict(dict)
-    for row in sorted(rows, key=lambda row: (row["nodes"], row["role"] == "primary", row["server"])):
-        panels[f"A {row['role']} joins {row['nodes']} nodes"][_server(row)] = {
-            key: row[key] for key in legend
-        }
-    return _seconds(
-        "Seconds until a node has joined a serving cluster", "Measured from the first MEET.", legend, panels
-    )
-
-
-def phases(rows: Rows) -> str:
-    """Return the chart of where the time of `up` goes. It shows shares: the total times are in `forming`."""
-    sizes = sorted({row["nodes"] for row in rows})
-    column = (_WIDTH - _LEFT) / len(sizes)
-    shares = [
-        {phase: seconds / sum(row["seconds"].values()) for phase, seconds in row["seconds"].items()}
-        for row in rows
-    ]
-    scale = (column - 50) / max(max(share.values()) for share in shares)
-    body, y = [], 0
-    for server in dict.fromkeys(map(_server, rows)):
-        y += 2 * _LINE
-        lines = {phase: y + 4 + number * _LINE for number, phase in enumerate(PHASES, 1)}
-        body += [_text(_MARGIN, y, server, "bold"), *(_text(_MARGIN, lines[name], name) for name in PHASES)]
-        for row, share in zip(rows, shares, strict=True):
-            if _server(row) == server:
-                x = _LEFT + sizes.index(row["nodes"]) * column
-                body.append(_text(x, y, f"{row['nodes']} nodes"))
-                for phase, owner in PHASES.items():
-                    label = f"{share[phase]:.0%}" if share[phase] >= 0.01 else "<1%"
-                    body.append(_bar(x, lines[phase], share[phase] * scale, owner, label))
-        y = max(lines.values())
-    return _svg(
-        "Each phase's share of the time that 'clusterboot up' takes",
-        "Shares only: these runs use --log, and are not the ones timed against redis-cli.",
-        {"clusterboot": "clusterboot's own work", "servers": "waiting for the servers"},
-        body,
-        y,
-    )
-
-
-CHARTS = {chart.__name__: chart for chart in (forming, joining, phases)}
-
-
-def draw(name: str, folder: Path = RESULTS) -> str:
-    """Return the chart of a benchmark, from its JSON file in `folder`."""
-    return CHARTS[name](json.loads((folder / f"{name}.json").read_text())[name])
+def write(folder: Path = RESULTS) -> None:
+    """Draw the chart from the JSON file in `folder`, and store it beside that file."""
+    rows = json.loads((folder / "forming.json").read_text())["forming"]
+    (folder / "forming.svg").write_text(forming(rows))
 
 
 def _server(row: Mapping[str, Any]) -> str:
@@ -170,5 +123,4 @@ def _svg(title: str, note: str, legend: Mapping[str, str], body: Sequence[str], 
 
 
 if __name__ == "__main__":
-    for part in CHARTS:
-        (RESULTS / f"{part}.svg").write_text(draw(part))
+    write()

@@ -5,7 +5,7 @@
 Some phases are clusterboot's own work. In the rest it waits for the servers, which create links, send pings
 and start syncs only on their own ticks.
 
-These runs write a log and the `forming` runs do not, so the chart shows shares rather than total times.
+These runs write a log and the `forming` runs do not, so compare shares rather than total times.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from pathlib import Path
 from benchmarks.targets import Result, Target
 from tests.harness.servers import Servers
 
-# The phases in order. The chart colors each by whether the time is clusterboot's or the servers'.
+# The phases in order, and whether each one's time is clusterboot's or the servers'.
 PHASES = {
     "startup": "clusterboot",  # importing redis-py, typer and rich
     "first poll": "clusterboot",  # one connection and two round trips per node

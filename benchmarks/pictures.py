@@ -1,90 +1,122 @@
-"""The terminal in a real run, as pictures for light and dark pages.
+"""The terminal in a real run of `up`, as animated pictures for light and dark pages.
 
     make pictures
 
-writes docs/pictures: the progress while the six servers of topologies/local.yaml are joined. rich makes the
-pictures.
+writes docs/pictures. It needs the ports of the README's topology. A picture shows the final screen, and then
+replays the progress slowly. A viewer without animation shows only the final screen.
 """
 
 from __future__ import annotations
 
-import asyncio
 import io
 import os
+import pty
+import re
+import subprocess
+import sys
 import tempfile
 import time
+from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 
 from rich.console import Console
-from rich.terminal_theme import DEFAULT_TERMINAL_THEME, SVG_EXPORT_THEME
+from rich.terminal_theme import DEFAULT_TERMINAL_THEME, SVG_EXPORT_THEME, TerminalTheme
+from rich.text import Text
 
-from clusterboot.base.deadline import Deadline
-from clusterboot.core.up import up as up_operation
-from clusterboot.events import Event
-from clusterboot.local.clusters import spawn, stop
-from clusterboot.local.spawned import cluster_key
-from clusterboot.render.live import LiveReporter
-from clusterboot.topology import Topology, load
-from clusterboot.wire.client import Fleet
+from tests.docs.pages import README, blocks
+from tests.harness.cli import ROOT, environment
+from tests.harness.servers import Servers
 
-_ROOT = Path(__file__).parents[1]
-_FILE = _ROOT / "topologies/local.yaml"
-_THEMES = {"light": DEFAULT_TERMINAL_THEME, "dark": SVG_EXPORT_THEME}
+_ARGUMENTS = ("up", "topology.yaml")
+_PORTS = range(7001, 7007)
 # Servers reject writes for two seconds after they start.
-_AWAKE = 2.5
+_AWAKE_SECONDS = 2.5
+_COLUMNS = 80
+# What rich sends to erase a frame, from its last line to its first.
+_ERASE_FRAME = re.compile(r"\r(?:\x1b\[1A|\x1b\[2K)+")
+
+_THEMES = {"light": DEFAULT_TERMINAL_THEME, "dark": SVG_EXPORT_THEME}
+_FINAL_SECONDS = 6.0
+_FRAME_SECONDS = 0.6
+# The pixels of a character, as rich draws it, and of the border around the text.
+_CHARACTER_WIDTH = 12.2
+_LINE_HEIGHT = 24.4
+_PADDING = 16
 
 
 def main() -> None:
     """Write both pictures."""
-    topology = load(_FILE.read_text(), str(_FILE))
-    with tempfile.TemporaryDirectory() as folder:
-        os.environ["CLUSTERBOOT_STATE"] = folder
-        spawn(topology, file=_FILE, timeout=30, passwords={})
-        try:
-            time.sleep(_AWAKE)
-            asyncio.run(_up(topology))
-        finally:
-            stop(cluster_key(_FILE, topology.all_nodes), wait=10)
+    *progress, final = _screens(_record_run())
+    for name, theme in _THEMES.items():
+        (ROOT / f"docs/pictures/up-{name}.svg").write_text(_animation(progress, final, theme))
 
 
-async def _up(topology: Topology) -> None:
-    """Join the nodes, and save what the terminal shows when half of them are ready."""
-    fleet = Fleet(topology, lambda node: (None, None))
-    saved = False
-    with LiveReporter(_console(), time.monotonic) as screen:
-
-        def report(event: Event) -> None:
-            nonlocal saved
-            screen(event)
-            if not saved and screen.live is not None and 2 * screen.peak_ready_count >= screen.node_count > 0:
-                saved = True
-                console = _console()
-                console.print(screen.live.get_renderable(), "")
-                _save(console)
-
-        try:
-            await up_operation.up(up_operation.UpRequest(topology, fleet, report, Deadline(60)))
-        finally:
-            await fleet.close()
-
-
-def _console() -> Console:
-    """Return a terminal on which the command has just been typed."""
-    console = Console(
-        file=io.StringIO(), record=True, width=80, height=24, force_terminal=True, highlight=False
-    )
-    console.print("$ clusterboot up topology.yaml")
-    return console
+def _record_run() -> str:
+    """Form the README's cluster, and return all that the command sends to its terminal."""
+    with tempfile.TemporaryDirectory() as directory, Servers("valkey91", len(_PORTS), ports=_PORTS):
+        Path(directory, "topology.yaml").write_text(blocks(README, "yaml")[0])
+        time.sleep(_AWAKE_SECONDS)
+        variables = {"TERM": "xterm-256color", "COLUMNS": str(_COLUMNS), "LINES": "24"}
+        env = environment() | variables | {"CLUSTERBOOT_STATE": directory}
+        screen, terminal = pty.openpty()
+        command = [sys.executable, "-m", "clusterboot", *_ARGUMENTS]
+        with subprocess.Popen(command, cwd=directory, env=env, stdout=terminal, stderr=terminal) as process:
+            os.close(terminal)
+            output = b""
+            with suppress(OSError):  # Linux reports the end of a terminal as an error
+                while chunk := os.read(screen, 65536):
+                    output += chunk
+        os.close(screen)
+    if process.returncode:
+        sys.exit(output.decode())
+    return output.decode().replace("\r\n", "\n")
 
 
-def _save(console: Console) -> None:
-    for theme, colors in _THEMES.items():
-        svg = console.export_svg(title="clusterboot", theme=colors, clear=False, unique_id="joining")
-        # The white frame that rich draws is invisible on a light page.
-        svg = svg.replace("rgba(255,255,255,0.35)", "rgba(128,128,128,0.6)")
-        # Some viewers would drop the spaces that align the columns.
-        svg = svg.replace("<svg ", '<svg xml:space="preserve" ')
-        (_ROOT / f"docs/pictures/joining-{theme}.svg").write_text(svg)
+def _screens(output: str) -> list[Text]:
+    """Return each frame of the progress and the final screen, below the command line."""
+    frames = (Text.from_ansi(frame.strip("\n")) for frame in _ERASE_FRAME.split(output))
+    typed = f"$ clusterboot {' '.join(_ARGUMENTS)}\n"
+    return [Text.assemble(typed, frame) for frame in frames if frame.plain.strip()]
+
+
+def _animation(progress: Sequence[Text], final: Text, theme: TerminalTheme) -> str:
+    lines = max(len(screen.plain.splitlines()) for screen in (*progress, final))
+    width = round(_COLUMNS * _CHARACTER_WIDTH + 2 * _PADDING)
+    height = round(lines * _LINE_HEIGHT + 2 * _PADDING)
+    seconds = _FINAL_SECONDS + len(progress) * _FRAME_SECONDS
+    frames = [f'<g class="final">{_drawn(final, "final", theme)}</g>']
+    for number, screen in enumerate(progress):
+        delay = _FINAL_SECONDS + number * _FRAME_SECONDS
+        drawn = _drawn(screen, f"frame{number}", theme)
+        frames.append(f'<g class="progress" opacity="0" style="animation-delay: {delay:.1f}s">{drawn}</g>')
+    body = "\n".join(frames)
+    # Without xml:space, some viewers drop the spaces that align the columns.
+    return f"""\
+<svg xmlns="http://www.w3.org/2000/svg" xml:space="preserve" viewBox="0 0 {width} {height}">
+<style>
+text {{ font: 20px Menlo, Consolas, "DejaVu Sans Mono", monospace }}
+.final {{ animation: final {seconds:.1f}s step-end infinite }}
+.progress {{ animation: progress {seconds:.1f}s step-end infinite }}
+@keyframes final {{ {_FINAL_SECONDS / seconds:.3%} {{ opacity: 0 }} }}
+@keyframes progress {{ 0% {{ opacity: 1 }} {_FRAME_SECONDS / seconds:.3%} {{ opacity: 0 }} }}
+@media (prefers-reduced-motion) {{ .final, .progress {{ animation: none }} }}
+</style>
+<rect x="1" y="1" width="{width - 2}" height="{height - 2}" rx="8"
+ fill="{theme.background_color.hex}" stroke="gray"/>
+<g transform="translate({_PADDING}, {_PADDING})">
+{body}
+</g>
+</svg>
+"""
+
+
+def _drawn(screen: Text, name: str, theme: TerminalTheme) -> str:
+    """Return the SVG elements of a screen's text. `name` keeps its styles apart from those of the others."""
+    console = Console(file=io.StringIO(), record=True, width=_COLUMNS, force_terminal=True)
+    console.print(screen)
+    svg = console.export_svg(theme=theme, unique_id=name, code_format="<style>{styles}</style>\n{matrix}")
+    return re.sub(r' clip-path=".*?"', "", svg)  # they refer to rich's window, which is left out
 
 
 if __name__ == "__main__":
