@@ -376,7 +376,7 @@ def _former_primary_remedy(
         start,
         READ_LOG_STEP,
         f"only if {' or '.join(names)} has lost its data, start an empty server in its place. If the machine "
-        f"is gone, {replace_address_step(nodes)} in the topology",
+        f"is gone, {replace_address_step(nodes)}",
     )
     has_hold = bool(held_syncs.release_lines(views))
     command = STATUS if has_hold else REBALANCE  # `up` would wait for a held sync

@@ -183,8 +183,8 @@ def _read_log_remark(nodes: Sequence[AwayNode]) -> str:
 def replace_address_step(nodes: Sequence[AwayNode]) -> str:
     """Return the edit that puts empty servers in the places of `nodes`, with their shards and slots."""
     if len(nodes) == 1:
-        return "replace its address everywhere with an empty server's"
-    return "replace their addresses everywhere with those of empty servers"
+        return "swap in an empty server's address throughout the topology"
+    return "swap in the addresses of empty servers throughout the topology"
 
 
 def _start_only_copy(nodes: Sequence[AwayNode], views: Views) -> Remedy:

@@ -46,7 +46,7 @@ def test_the_ordinary_advice_is_short_and_covers_a_machine_that_is_gone() -> Non
     assert problem.advice == (
         "1. start a with its data, and skip the remaining steps. Copy its files first if "
         "unreplicated writes matter. If it exits, check its log\n"
-        "2. if it is gone, replace its address everywhere with an empty server's, "
+        "2. if it is gone, swap in an empty server's address throughout the topology, "
         f"""add 'retire: ["{world["a"].id}"]' to the topology, then run '{REBALANCE}'"""
     )
     assert (problem.retire, problem.commands) == ((world["a"].id,), (REBALANCE,))

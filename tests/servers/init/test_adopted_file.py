@@ -94,7 +94,7 @@ class Operator:
     def replace_as_status_says(self, dead, new):
         """Follow the hint for a dead node word for word. Return the document of its command."""
         hint = " ".join(run("status", self.file, exit=5).out.split())
-        step = "replace its address everywhere with an empty server's, add 'retire: (.*?)' to the topology, "
+        step = "address throughout the topology, add 'retire: (.*?)' to the topology, "
         entries, command = re.search(f"{step}then run 'clusterboot (.*?)'", hint).groups()
         self.edit(rf"\b{self.nodes.ports[dead]}\b", str(self.nodes.ports[new]))
         self.retire(entries)
