@@ -8,7 +8,7 @@
 # make clients changes clusters while ioredis, node-redis and GLIDE use them. It needs Node.js and npm.
 # make readme follows the README from a clone and from the wheel, and runs each command. It uses ports 7001-7006.
 # make newest-python does that with the wheel on the newest Python, and runs the fast tests there.
-# make pypi rebuilds the packages of make package, with the description and the links that PyPI shows.
+# make pypi rebuilds the packages of make package, with the description and the manual that PyPI gets.
 # The rest: make redis-py (the client with the oldest redis-py), make containers (Docker Compose and the image),
 # make soak (the long tests, more kinds of servers, and make mutants), make bench (the benchmarks), make pictures
 # (for the docs), make package (the package, and every way to install it), make workflows (actionlint, which

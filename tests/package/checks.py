@@ -23,6 +23,7 @@ import pytest
 from clusterboot import __version__
 from tests.docs.pages import INSTALL, PAGES, README, TEXTS, blocks
 from tests.harness.cli import ROOT, program
+from tests.package.test_pypi import UNPUBLISHED
 
 PYTHON = Path(sys.base_prefix, "bin")
 # The documented URL prefix for a local repository. pip before 24 rejects a URL that has no host.
@@ -154,7 +155,12 @@ def test_the_packages_for_pypi_lead_to_the_repository_at_the_tag(tmp_path: Path)
     published = files_of(wheel)
     info = f"clusterboot-{__version__}.dist-info"
     changed = {name for name in tested.keys() | published.keys() if tested.get(name) != published.get(name)}
-    assert changed == {f"{info}/METADATA", f"{info}/RECORD"}
+    pages = {name for name in published if name.endswith(".md")}
+    assert changed - pages == {f"{info}/METADATA", f"{info}/RECORD"}
+    assert [name for name in pages if UNPUBLISHED.search(published[name])] == []
+    env = environment(tmp_path)
+    run(f"pip install {wheel}", tmp_path, **env)
+    assert "pipx install 'clusterboot[embedded]'\n" in run("clusterboot explain install", tmp_path, **env)
     with tarfile.open(source) as archive:
         source_metadata = archive.extractfile(f"clusterboot-{__version__}/PKG-INFO").read().decode()
     assert source_metadata == published[f"{info}/METADATA"]
