@@ -54,9 +54,7 @@ def test_every_link_within_the_repository_leads_somewhere() -> None:
             target = (ROOT / file).parent / path if path else ROOT / file
             assert target.resolve().is_relative_to(ROOT), (file, link)
             assert target.exists(), (file, link)
-            # A code in a table row has no heading, but `explain` shows it.
-            is_code = target.name == "explain.md" and heading in {code for code, _, _ in ENTRIES}
-            assert not heading or is_code or heading in headings(target.read_text()), (file, link)
+            assert not heading or heading in headings(target.read_text()), (file, link)
 
 
 def test_every_page_that_a_hint_or_a_comment_names_exists() -> None:
