@@ -19,7 +19,6 @@ from clusterboot.local import cleanup, guardian
 from clusterboot.local.guardian_client import GuardianClient
 from tests.harness.cli import runs, signal_if_running
 from tests.harness.marked import wait_until
-from tests.testing.throwaway.traced_run import parent_of
 
 Start = Callable[..., GuardianClient]
 
@@ -91,10 +90,9 @@ def test_background_processes_of_the_command_may_finish_before_they_are_killed(
 
 
 def test_the_keeper_notices_that_both_guardians_were_killed(begin: Start, tmp_path: Path) -> None:
-    keeper = begin("sleep 600 & echo $! >child; wait")
+    keeper = begin("echo $PPID >inner; ps -o ppid= -p $PPID >outer; sleep 600 & echo $! >child; wait")
     child = pid_in(tmp_path / "child")
-    guardian = parent_of(parent_of(child))
-    guardians = guardian, parent_of(guardian)
+    guardians = [pid_in(tmp_path / name) for name in ("inner", "outer")]
     for number in (signal.SIGSTOP, signal.SIGKILL):
         for pid in guardians:
             os.kill(pid, number)

@@ -12,6 +12,7 @@ import pytest
 from clusterboot.local import process
 from clusterboot.local.server import bind_error
 from tests.harness.servers import free_ports
+from tests.local.processes import make_zombie
 
 
 @pytest.fixture(autouse=True)
@@ -37,8 +38,7 @@ def test_one_ps_tells_running_paused_and_exited_processes_apart(programs):
         known = [process.identify(child.pid, Path()) for child in children]
         paused.send_signal(signal.SIGSTOP)
         os.waitpid(paused.pid, os.WUNTRACED)
-        zombie.kill()
-        os.waitid(os.P_PID, zombie.pid, os.WEXITED | os.WNOWAIT)
+        make_zombie(zombie)
         gone.kill()
         gone.wait()
         programs.clear()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import shutil
 import socket
 import stat
@@ -25,7 +24,7 @@ from tests.harness import servers as harness
 from tests.harness.marked import wait_until
 from tests.harness.resp import call
 from tests.harness.servers import Servers, free_ports
-from tests.local.processes import fake, left_running
+from tests.local.processes import fake, left_running, make_zombie
 
 Begin = Callable[..., list[Process]]
 NewServers = Callable[..., list[Server]]
@@ -228,8 +227,7 @@ def test_a_process_is_identified_by_its_start_and_a_zombie_does_not_count() -> N
         identity = process.identify(child.pid, folder)
         assert identity is not None
         assert process.identify(child.pid, folder) == identity
-        child.kill()
-        os.waitid(os.P_PID, child.pid, os.WEXITED | os.WNOWAIT)
+        make_zombie(child)
         assert process.identify(child.pid, folder) is None
     assert process.identify(child.pid, folder) is None
 
