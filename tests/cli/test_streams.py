@@ -88,6 +88,8 @@ def test_watching_ends_when_its_reader_has_gone(file: Path) -> None:
 
 NODES = "version: 1\nnodes: [127.0.0.1:1-3]\n"
 MANY = "version: 1\nnodes: ['127.0.1.{1..250}:1']\n"
+CAN_RESIZE_PIPES = hasattr(fcntl, "F_SETPIPE_SZ")
+needs_small_pipe = pytest.mark.skipif(not CAN_RESIZE_PIPES, reason="only Linux can shrink a pipe")
 
 
 @pytest.fixture
@@ -122,6 +124,7 @@ def test_stdin_that_is_never_closed_ends_at_the_time_limit() -> None:
 
 
 @pytest.mark.slow
+@needs_small_pipe
 @pytest.mark.parametrize("flags", [(), ("-o", "json")])
 def test_a_result_that_nobody_reads_fails_at_the_time_limit(file: Path, flags: tuple[str, ...]) -> None:
     file.write_text(MANY)
@@ -133,6 +136,7 @@ def test_a_result_that_nobody_reads_fails_at_the_time_limit(file: Path, flags: t
 
 
 @pytest.mark.slow
+@needs_small_pipe
 def test_without_a_limit_a_result_waits_for_its_reader(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -150,9 +154,11 @@ def test_without_a_limit_a_result_waits_for_its_reader(
 
 
 def test_a_signal_ends_a_command_whose_result_nobody_reads(file: Path) -> None:
-    file.write_text(MANY)
+    # The result is twice the 64 KiB that a pipe holds on macOS, where test.yml adds only these addresses.
+    file.write_text("version: 1\nnodes: ['127.0.0.{1..20}:1-6']\n")
     with launch("status", file, "-o", "json") as process:
-        fcntl.fcntl(process.stdout, fcntl.F_SETPIPE_SZ, 4096)
+        if CAN_RESIZE_PIPES:
+            fcntl.fcntl(process.stdout, fcntl.F_SETPIPE_SZ, 4096)
         assert process.stdout.read(1) == "{"
         process.send_signal(signal.SIGINT)
         assert process.wait(30) == Exit.SIGINT
