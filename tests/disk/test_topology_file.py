@@ -65,7 +65,6 @@ def test_the_hint_for_a_missing_file_names_the_one_with_the_other_ending(tmp_pat
         ("half\ud800", "its name contains characters that are not allowed in file names"),
         ("fifo", NOT_REGULAR),
         ("zero", NOT_REGULAR),  # a device that never reaches EOF
-        ("socket", "No such device or address"),
     ],
 )
 def test_a_path_that_cannot_be_read_is_reported_with_the_reason(
@@ -76,11 +75,20 @@ def test_a_path_that_cannot_be_read_is_reported_with_the_reason(
     (tmp_path / "loop").symlink_to("loop")
     (tmp_path / "zero").symlink_to("/dev/zero")
     os.mkfifo("fifo")
-    with socket.socket(socket.AF_UNIX) as listener:
-        listener.bind("socket")
-        problem = problem_at(f"{tmp_path}/{name}")
+    problem = problem_at(f"{tmp_path}/{name}")
     assert problem.code == "topology-unreadable"
     assert problem.message == f"cannot read the topology file: {reason}"
+
+
+def test_a_socket_is_reported_in_the_words_of_the_system() -> None:
+    """Linux and macOS refuse to open a socket with different errors."""
+    with socket.socket(socket.AF_UNIX) as listener:
+        listener.bind("socket")
+        with pytest.raises(OSError, match="'socket'") as refused:
+            Path("socket").read_bytes()
+        problem = problem_at("socket")
+    assert problem.code == "topology-unreadable"
+    assert problem.message == f"cannot read the topology file: {refused.value.strerror}"
 
 
 @pytest.mark.parametrize(
