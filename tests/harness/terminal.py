@@ -44,8 +44,9 @@ def answered(
         with process.stdin as pipe:
             pipe.write(stdin or "")
         while True:
-            if select.select([controller], [], [], 0.05)[0]:
-                output += os.read(controller, 4096)
+            # macOS revokes the terminal when the command exits. It then stays readable, but returns nothing.
+            if select.select([controller], [], [], 0.05)[0] and (shown := os.read(controller, 4096)):
+                output += shown
             elif process.poll() is not None:
                 break
             elif time.monotonic() > end:
