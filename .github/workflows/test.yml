@@ -18,6 +18,8 @@ jobs:
         os: [ubuntu-latest, macos-latest]
         python: ["3.11", "3.x"]
     runs-on: ${{ matrix.os }}
+    # The macOS jobs have never run, so they do not fail the workflow yet. See CONTRIBUTING.md.
+    continue-on-error: ${{ matrix.os == 'macos-latest' }}
     timeout-minutes: 30
     steps:
       - uses: actions/checkout@v7
