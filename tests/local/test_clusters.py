@@ -708,7 +708,7 @@ def test_a_new_file_at_the_path_of_a_moved_one_has_a_cluster_of_its_own(make: Ma
 def test_everything_that_cannot_be_spawned_is_reported_at_once(
     any_server: str, file: Path, state_folder: Path
 ) -> None:
-    ops = Node("ops", "127.0.0.1", 7002, auth=Auth("ops", password_env="PW"))
+    ops = Node("ops", "127.0.0.1", 2, auth=Auth("ops", password_env="PW"))
     topology = Topology((*ONE.nodes, ops), tls=Tls(), servers=Settings(harness.binary(any_server)))
     with pytest.raises(UsageError) as caught:
         clusters.spawn(topology, file=file, timeout=1, passwords={"ops": "s3cret"})
