@@ -247,7 +247,7 @@ class Person:
             if self.follow_explanation(step) or self.on_servers(step):
                 return True
         self.warned |= _ANNOUNCED in advice.message + advice.hint
-        if re.match("if (it is|they are) gone, replace (its|their) address", advice.hint):
+        if re.match("if (it is|they are) gone, swap in ", advice.hint):
             self.start_empty(self.named(advice.steps[-1]))
         retire = self.world.retire[self.cluster]
         retire += [member for member in advice.retire if member not in retire]
