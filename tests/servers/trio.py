@@ -91,6 +91,12 @@ def _freshen(nodes: Nodes) -> None:
         nodes.call(index, "FUNCTION", "FLUSH")
         nodes.ok(index, "CONFIG", "RESETSTAT")
         nodes.ok(index, "SLOWLOG", "RESET")
+
+    def is_saving(index: int) -> bool:
+        return nodes.info(index, "persistence")["rdb_bgsave_in_progress"] == "1"
+
+    # FLUSHALL kills a child that an earlier test left saving, but the server notices only at its next tick.
+    nodes.until(lambda: not any(map(is_saving, range(3))), "no save runs")
     nodes.until(lambda: nodes.why_not_ready() is None, "they are Ready")
 
 
