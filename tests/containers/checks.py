@@ -17,6 +17,7 @@ from tests.docs.pages import PAGES, blocks
 from tests.harness.certs import Pki
 from tests.harness.cli import program
 from tests.harness.marked import wait_until
+from tests.harness.resp import call
 from tests.harness.servers import Servers
 
 ROOT = Path(__file__).parents[2]
@@ -62,9 +63,9 @@ def compose_up(*options: str) -> None:
     print(ready[0])
 
 
-def write_and_read() -> None:
+def write_and_read(password: str | None = None) -> None:
     """Act as a client on the host that follows the addresses that the nodes announce."""
-    with RedisCluster(host="127.0.0.1", port=7001, decode_responses=True) as client:
+    with RedisCluster(host="127.0.0.1", port=7001, password=password, decode_responses=True) as client:
         keys = {f"key-{number}": str(number) for number in range(100)}
         for key, value in keys.items():
             client.set(key, value)
@@ -229,10 +230,14 @@ def paste(page: str, marker: str, folder: Path, image: str = "") -> str:
     return run("sh", "-ec", f'cd {folder}; PATH="{folder}:$PATH"\n{script.replace("IMAGE", image)}')
 
 
-def test_one_container_per_node_forms_a_cluster_as_the_page_says(tmp_path: Path) -> None:
+def test_one_container_per_node_forms_a_cluster_as_the_page_says(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("REDIS_PASSWORD", "for-this-test")
     try:
         assert "● Ready in" in paste("docker", "--cluster-announce-ip $HOST_IP", tmp_path)
-        write_and_read()
+        write_and_read("for-this-test")
+        assert call("127.0.0.1:7001", "PING").startswith("NOAUTH")
     finally:
         run(ENGINE, "rm", "--force", "node-7001", "node-7002", "node-7003")
 
