@@ -303,32 +303,34 @@ class Problem(NamedTuple):
         """Return the problem with its hint moved to `server_steps`, where scripts expect such steps."""
         return self._replace(server_steps=self.hint, hint=None)
 
-    def with_resume_command(self, command: str) -> Problem:
-        """Return the problem with the advice to run `command`, which resumes a run that stopped halfway."""
+    def with_resume_command(self, command: str | None, introduction: str = RESUME_HINT) -> Problem:
+        """Like `with_next_run`, for a run that resumes one that stopped halfway."""
         if self.urgency is Urgency.KEYS_IN_DANGER:
             return self  # a rescue may take several rounds of `status`, and nothing may come between them
-        return self.with_next_run(RESUME_HINT, command)
+        return self.with_next_run(introduction, command)
 
-    def with_next_run(self, introduction: str, command: str) -> Problem:
+    def with_next_run(self, introduction: str, command: str | None) -> Problem:
         """Return the problem with `command` as the next run, which also takes the place of a plain rerun.
 
-        `introduction` is a phrase such as "continue with:".
+        `introduction` is a phrase such as "continue with:". If the command must not be shown, `command` is
+        None, and `introduction` alone says what to run.
         """
+        shown = (command,) if command else ()
         if self.exit in SIGNAL_EXITS or not self.advice:  # after a signal, no other advice is needed
-            return self.with_hint(introduction, extra_lines=(command,))
+            return self.with_hint(introduction, extra_lines=shown)
         lines = (*self.extra_lines, *self.unmentioned_commands)
         if not lines:
-            reworded = self.with_rerun_as("run the command below")
+            reworded = self.with_rerun_as("run the command below" if command else introduction)
             if reworded == self:  # no words lead to the command yet
                 reworded = self.with_remarks(f"then {introduction}")
-            return reworded._replace(extra_lines=(command,))
+            return reworded._replace(extra_lines=shown)
         # Lines that follow the problem's `commands` set a setting back, which the next run still needs.
         starts_with_commands = bool(self.commands) and lines[: len(self.commands)] == self.commands
         position = len(self.commands) if starts_with_commands else len(lines)
         # The remarks go below the lines, because the hint may end in "run:".
         reworded = self.with_rerun_as("continue as shown below")
         lead_in = "; ".join((*reworded.remarks, f"then {introduction}"))
-        lines = (*lines[:position], lead_in, command, *lines[position:])
+        lines = (*lines[:position], lead_in, *shown, *lines[position:])
         return reworded._replace(remarks=(), extra_lines=lines)
 
     def with_rerun_as(self, words: str) -> Problem:

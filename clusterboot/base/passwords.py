@@ -10,6 +10,9 @@ from collections.abc import Iterable, Sequence
 LOGIN_SETTINGS = ("requirepass", "masterauth", "primaryauth")
 SECRET_SETTINGS = (*LOGIN_SETTINGS, "tls-key-file-pass", "tls-client-key-file-pass")
 
+# A shorter password may be part of an ordinary word, such as 'redis-server'. Masking that would give it away.
+_UNMISTAKABLE_LENGTH = 8
+
 # The repetitions have upper bounds, such as {0,20}, so that the search takes linear time.
 PASSWORD_AFTER_KEYWORD = re.compile(
     r"("
@@ -74,9 +77,11 @@ def _mask_match(match: re.Match[str]) -> str:
 def mask_command(argv: Sequence[str], passwords: Iterable[str]) -> str:
     """Return a command line with asterisks for these `passwords`, and for anything that looks like one."""
     words = list(argv)
-    for password in passwords:
-        as_whole_word = rf"(?<![\w-]){re.escape(password)}(?![\w-])"
-        words = [re.sub(as_whole_word, "*****", word) for word in words]
+    for password in sorted(passwords, key=len, reverse=True):  # one may contain another
+        pattern = re.escape(password)
+        if len(password) < _UNMISTAKABLE_LENGTH:
+            pattern = rf"(?<![\w-]){pattern}(?![\w-])"  # only as a whole word
+        words = [re.sub(pattern, "*****", word) for word in words]
     shown_words = []
     for index, word in enumerate(words):
         # Look for an option in the unmasked words. If a password equals part of an option, that part has
@@ -89,6 +94,11 @@ def mask_command(argv: Sequence[str], passwords: Iterable[str]) -> str:
             masked = _PASSWORD_IN_WORD.sub(_mask_match, word)
             shown_words.append(_mask_after_keyword(masked))
     return shlex.join(shown_words)
+
+
+def may_hold_password(argv: Sequence[str], passwords: Iterable[str]) -> bool:
+    """Return whether `mask_command` changes a command, which then cannot be shown as a line to paste."""
+    return mask_command(argv, passwords) != shlex.join(argv)
 
 
 def mask_node(argument: str) -> str:

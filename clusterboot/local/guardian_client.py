@@ -23,7 +23,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from clusterboot.base.background import python_command
-from clusterboot.base.passwords import mask_password
+from clusterboot.base.passwords import mask_command
 from clusterboot.errors import ClusterbootError, Exit
 from clusterboot.local import cleanup
 from clusterboot.local.environment import with_usable_locale
@@ -279,7 +279,9 @@ def find_command(name: str) -> str:
         hint = "the command after -- is run without a shell, so put 'sh -c' before a quoted command line"
     else:
         hint = "check its name; the command after -- is run without a shell"
-    shown = mask_password(name) if looks_like_command_line else name
+    # The rest of a quoted command line may be a password, which is not known yet.
+    first_word, _, rest = name.partition(" ")
+    shown = mask_command([first_word], passwords=()) + (" …" if rest else "")
     raise CommandNotFound.of("command-not-found", f"{shown}: command not found.", hint=hint)
 
 

@@ -109,6 +109,9 @@ class Asker(Protocol):
     def separate_connections(self) -> AbstractContextManager[Asker]:
         """Yield an asker with separate connections to the same nodes, and close them when the block ends."""
 
+    def without_login(self) -> AbstractContextManager[Asker]:
+        """Like `separate_connections`, but the connections do not log in."""
+
     def raw(self, name: str) -> AbstractAsyncContextManager[RawConnection]:
         """Yield a separate connection to a node for raw bytes, and close it when the block ends."""
 

@@ -154,6 +154,13 @@ class Fleet:
         finally:
             fleet._drop_all_links()
 
+    @contextmanager
+    def without_login(self) -> Iterator[Fleet]:
+        """Like `separate_connections`, but the connections do not log in."""
+        with self.separate_connections() as fleet:
+            fleet._credential = lambda node: (None, None)
+            yield fleet
+
     @asynccontextmanager
     async def raw(self, name: str) -> AsyncIterator[RawConnection]:
         """Yield a separate connection to a node for raw bytes, and close it when the block ends."""

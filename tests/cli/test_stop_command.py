@@ -49,8 +49,11 @@ def test_the_command_line(tmp_path: Path, line: str, code: str, text: str) -> No
         "sh -c 'stop db1 -a s3cret'",
         "curl -H 'Authorization: Bearer s3cret' db1",
         "stop known db1",
+        "mysql -ps3cret-at-length",
     ],
 )
 def test_only_passwords_are_masked(line: str) -> None:
-    expected = line.replace("s3cret", "*****").replace("known ", "***** ")
-    assert shlex.split(mask_command(shlex.split(line), ["known"])) == shlex.split(expected)
+    expected = line.replace("-at-length", "").replace("s3cret", "*****").replace("known ", "***** ")
+    assert shlex.split(mask_command(shlex.split(line), ["known", "s3cret-at-length"])) == shlex.split(
+        expected
+    )

@@ -259,3 +259,19 @@ def test_no_server_starts_or_stops_if_that_could_cost_keys(example: Example) -> 
     example.shell(f"cd {example.folder}; sh local/redis2/start.sh")
     assert example.processes() == {"redis2": before["redis2"]}
     assert example.ask("redis2", "DBSIZE") == len(KEYS)
+
+
+@pytest.mark.soak
+def test_no_rerun_turns_off_the_aof_until_the_running_servers_have_done_so(example: Example) -> None:
+    example.hosts("12")
+    example.play()
+    example.fill()
+    before = example.processes()
+    for _ in range(2):
+        assert "weaker-after-restart" in example.play("-e redis_appendonly=false", fails=True)
+        assert [name for name, pid in example.processes().items() if pid != before[name]] == ["redis2"]
+    [line] = re.findall(r"`(clusterboot call topology.yaml -- CONFIG SET appendonly no)`", PAGE)
+    example.shell(f"cd {example.folder}; {line.replace('topology', 'local')}")
+    example.play("-e redis_appendonly=false")
+    assert not before.items() & example.processes().items()
+    assert example.has_all_keys()

@@ -117,6 +117,8 @@ class ScriptedFleet:
         """Return itself, because there are no connections."""
         return nullcontext(self)
 
+    without_login = separate_connections
+
     async def close(self) -> None:
         """Do nothing."""
 
@@ -175,6 +177,8 @@ class ScriptedFleet:
                 return "".join(self._line(node, self.nodes[peer]) for peer in sorted(node.knows))
             case ("CLUSTER", "LINKS"):
                 return []
+            case ("ACL", "LIST"):
+                return ["user default on nopass ~* &* +@all"]
             case ("CONFIG", "GET", *patterns):
                 names = [name for name in node.config if any(fnmatch(name, pattern) for pattern in patterns)]
                 return [word for name in names for word in (name, node.config[name])]

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Literal
 
 from clusterboot import render
 from clusterboot.base.causes import Cause
+from clusterboot.base.passwords import may_hold_password
 from clusterboot.cli import parameters
 from clusterboot.cli.app import command, flag, option
 from clusterboot.cli.connect import ConnectOptions
@@ -379,6 +380,9 @@ class _Run:
         is_about_source = problem.source == self._sides[0].name
         if is_about_source:
             problem = problem.with_remarks(CHECK_SOURCE)
+        passwords = {password for side in self._sides for password in side.access.passwords}
+        if may_hold_password(self._user_command, passwords):
+            return problem.with_next_run(_rerun_words(error), command=None)
         return problem.with_next_run("start over with:", _rerun_line(sys.argv[1:], error))
 
     def _reworded(self, problem: Problem) -> Problem:
@@ -449,6 +453,12 @@ def _rerun_line(arguments: Sequence[str], error: ClusterbootError) -> str:
     if isinstance(error, OutOfTime):  # the same --timeout might stop the next run too
         own_words = without_option(own_words, "--timeout")
     return shlex.join(["clusterboot", *own_words, "--existing", "discard", *arguments[end_of_options:]])
+
+
+def _rerun_words(error: ClusterbootError) -> str:
+    """Describe `_rerun_line`, for a command that must not be shown."""
+    words = "start over: rerun the same command with '--existing discard' before '--'"
+    return f"{words}, and without any --timeout" if isinstance(error, OutOfTime) else words
 
 
 async def _ask(question: str) -> str | None:

@@ -5,14 +5,14 @@ from __future__ import annotations
 import shlex
 import sys
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from datetime import datetime
 from functools import partial
 from itertools import takewhile
 from typing import TYPE_CHECKING, Annotated, NamedTuple
 
 from clusterboot import render
-from clusterboot.base.passwords import mask_password
+from clusterboot.base.passwords import mask_command, mask_password, may_hold_password
 from clusterboot.base.wording import count_of, join_few
 from clusterboot.cli import parameters
 from clusterboot.cli.app import command, flag, option
@@ -96,7 +96,10 @@ def roll(
     limit_each_write(deadline)
     # The resume command always has --since, so that it skips the nodes restarted since the first run began.
     first_run_start = time.time() if since_timestamp is None else since_timestamp
-    restarter = _Restarter(shell, user_command, commands.argv_by_name, since=first_run_start)
+    passwords = access.passwords
+    restarter = _Restarter(
+        shell, commands.argv_by_name, _resumption(user_command, first_run_start, passwords)
+    )
 
     async def work() -> tuple[RollResult, list[Problem]]:
         """Return the result, and the warnings that were already printed during the run."""
@@ -109,7 +112,7 @@ def roll(
                     topology,
                     fleet,
                     report,
-                    groups=commands.groups,
+                    all_groups=commands.groups,
                     before_step=restarter.begin,
                     restart=restarter.restart,
                     seconds=deadline.seconds,
@@ -130,7 +133,7 @@ def roll(
     except ClusterbootError as error:
         return _fail(shell, error, restarter)
     shell.warn([problem for problem in result.warnings if problem not in printed_warnings])
-    command_by_name = {name: shlex.join(argv) for name, argv in commands.argv_by_name.items()}
+    command_by_name = {name: mask_command(argv, passwords) for name, argv in commands.argv_by_name.items()}
     shell.show(
         document=lambda: render.json.roll(result),
         text=lambda page: render.text.roll(page, result, command_by_name),
@@ -139,7 +142,7 @@ def roll(
 
 
 class _Commands(NamedTuple):
-    """The nodes that must restart, their groups, and each node's command."""
+    """The nodes that must restart, the groups of all nodes, and each node's command."""
 
     chosen: tuple[str, ...]
     groups: tuple[Group, ...]
@@ -175,29 +178,43 @@ def _fail(shell: Shell, error: ClusterbootError, restarter: _Restarter) -> Exit:
     if restarts:
         shell.note(f"{count_of(len(restarts), 'node')} restarted so far")
     first, *others = error.problems
-    problems = [first.with_resume_command(restarter.resume_command)]
-    problems += [problem.with_rerun_as("continue with the 'roll' command above") for problem in others]
+    introduction, line = restarter.resumption
+    problems = [first.with_resume_command(line, introduction)]
+    problems += [problem.with_rerun_as("continue as shown above") for problem in others]
     return shell.fail("roll", problems, render.json.roll(so_far, problems))
 
 
-class _Restarter:
-    """Runs the user's command for one group at a time. `resume_command` resumes the run."""
+class _Resumption(NamedTuple):
+    """How to resume a run: words, and the line to paste if it can be shown."""
 
-    def __init__(
-        self, shell: Shell, command: Sequence[str], argv_by_name: Mapping[str, list[str]], since: float
-    ) -> None:
+    introduction: str
+    line: str | None = None
+
+
+def _resumption(command: Sequence[str], since: float, passwords: Collection[str]) -> _Resumption:
+    since_option = ["--since", _format_time(since)]
+    if may_hold_password(command, passwords):
+        return _Resumption(f"rerun the same command with '{' '.join(since_option)}' before '--'")
+    own_words = list(takewhile(lambda word: word != "--", sys.argv[1:]))
+    arguments = [*without_option(own_words, "--since"), *since_option, "--", *command]
+    return _Resumption(RESUME_HINT, shlex.join(["clusterboot", *arguments]))
+
+
+class _Restarter:
+    """Runs the user's command for one group at a time."""
+
+    def __init__(self, shell: Shell, argv_by_name: Mapping[str, list[str]], resumption: _Resumption) -> None:
         self._shell = shell
         self._argv_by_name = argv_by_name
+        self.resumption = resumption
         self.begun = False  # whether the first step has begun
-        own_words = list(takewhile(lambda word: word != "--", sys.argv[1:]))
-        arguments = without_option(own_words, "--since")
-        arguments += ["--since", _format_time(since), "--", *command]
-        self.resume_command = shlex.join(["clusterboot", *arguments])
 
     def begin(self) -> None:
         """Say how to resume the run, before its first change."""
         if not self.begun:
-            self._shell.note(f"If this run is killed, {RESUME_HINT}\n{self.resume_command}")
+            introduction, line = self.resumption
+            ending = f"\n{line}" if line else "."
+            self._shell.note(f"If this run is killed, {introduction}{ending}")
         self.begun = True
         self._shell.changed = True
 

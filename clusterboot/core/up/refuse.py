@@ -11,6 +11,7 @@ from clusterboot.core.diagnosis.priority import beside_other_run, may_come_from_
 from clusterboot.core.goal.examine import Goal
 from clusterboot.core.keys.unserved_keys import keys_elsewhere_problems, unchecked_warnings, unserved_warnings
 from clusterboot.core.nodes.leftover_settings import borrowed_setting_warnings
+from clusterboot.core.observe.fit_nodes import unfit_node_problems
 from clusterboot.core.plan.steps import MoveSlots
 from clusterboot.core.up.run import Run
 from clusterboot.errors import Exit, NodeFailed, Problem, Refused, raise_problems
@@ -31,6 +32,7 @@ async def check_before_changes(run: Run, goal: Goal) -> None:
     holders = [view.name for view in with_keys if not run.rebalance.gets_slots_back(view, lost)]
     problems = await keys_elsewhere_problems(run.fleet, steps, holders, lost)
     problems += await run.rebalance.other_run_refusals(goal)
+    problems += await unfit_node_problems(run.fleet, run.topology, views, steps, acted=bool(run.actor.done))
     commands = [(step.node, command_for(step, views)) for step in steps if not isinstance(step, MoveSlots)]
     lacking = await missing_permissions(run.fleet, commands, run.rebalance.permission_probes(goal))
     has_moves = any(isinstance(step, MoveSlots) for step in steps)

@@ -7,6 +7,7 @@ from contextlib import suppress
 
 from clusterboot.core.control.lock import expiry_warnings, find_other_run
 from clusterboot.core.nodes.views import Views
+from clusterboot.core.observe.fit_nodes import unfit_node_problems
 from clusterboot.core.observe.look import look_at
 from clusterboot.core.plan.steps import Failover, Restart
 from clusterboot.errors import Exit, NodeFailed, Refused, raise_problems
@@ -54,7 +55,7 @@ async def check_plan(request: RollRequest, steps: Sequence[Step], views: Views, 
     infos = ((name, ("INFO",)) for name in views)
     problems += await missing_permissions(request.fleet, failovers, infos)
     raise_problems(problems)
-    # If a replica restarts before it takes over, do not check its users yet. The restart may change them.
+    # If a replica restarts before it takes over, do not check it yet. The restart may change it.
     restarted = set()
     checkable_steps = []
     for step in steps:
@@ -62,7 +63,7 @@ async def check_plan(request: RollRequest, steps: Sequence[Step], views: Views, 
             restarted.add(step.node)
         elif step.node not in restarted:
             checkable_steps.append(step)
-    await check_users(request.fleet, request.topology, views, checkable_steps, warn, acted=False)
+    await check_successors(request, checkable_steps, views, warn, acted=False)
     emptied = [step.node for step in steps if isinstance(step, Restart) and step.emptied]
     if emptied:
         # A dry run of emptying the first such primary raises any refusal now, before the first restart.
@@ -71,6 +72,14 @@ async def check_plan(request: RollRequest, steps: Sequence[Step], views: Views, 
         warn(unknown_migration_warnings(emptied, views))
     if steps:
         warn(await expiry_warnings(request.fleet, views))
+
+
+async def check_successors(
+    request: RollRequest, steps: Sequence[Step], views: Views, warn: Warn, *, acted: bool
+) -> None:
+    """Raise an error if a failover in `steps` would risk keys or lock clients out."""
+    raise_problems(await unfit_node_problems(request.fleet, request.topology, views, steps, acted=acted))
+    await check_users(request.fleet, request.topology, views, steps, warn, acted=acted)
 
 
 def check_next_steps(request: RollRequest, steps: Sequence[Step], views: Views) -> None:

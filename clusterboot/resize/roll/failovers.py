@@ -11,9 +11,9 @@ from clusterboot.core.control.on_disk import Saver
 from clusterboot.core.nodes.views import Views
 from clusterboot.core.plan.steps import Failover, Restart
 from clusterboot.events import Note, Warn
-from clusterboot.resize.handover import check_users
 from clusterboot.resize.rebalance.role_changes import fail_over, limits_elections
 from clusterboot.resize.redirects import Usage, read_usage
+from clusterboot.resize.roll.checks import check_successors
 from clusterboot.resize.roll.request import RollRequest
 from clusterboot.resize.roll.restart_order import Step
 from clusterboot.resize.roll.spare_replicas import keeping_spares
@@ -44,7 +44,7 @@ class Failovers:
             await self.note_primaries(next_restart.nodes)
 
     async def run(self, step: Failover, views: Views) -> None:
-        """Fail over, once the replica has its keys on disk and accepts the application's users."""
+        """Fail over, once the replica has its keys on disk, is fit for them and accepts their users."""
         request = self._request
         await self._wait_for_votes(step, views)
         saver = Saver(request.fleet, request.report, self._warn)
@@ -52,7 +52,7 @@ class Failovers:
         if disks:
             await saver.save(disks, views)
         await self.note_primaries([step.peer])  # it may have become a primary since the run began
-        await check_users(request.fleet, request.topology, views, [step], self._warn, acted=True)
+        await check_successors(request, [step], views, self._warn, acted=True)
 
         def report_waiting(why: str) -> None:
             request.report(Note(why))

@@ -14,19 +14,17 @@ from clusterboot.topology import Node, Topology
 
 
 def find_groups(command: Sequence[str], topology: Topology, chosen: Sequence[str]) -> tuple[Group, ...]:
-    """Return the groups of the `chosen` nodes, in the topology's order. A group may have other nodes too.
+    """Return the groups of all nodes, in the topology's order.
 
-    Raises UsageError if the command is probably not meant to restart these nodes together.
+    Raises UsageError if the command is probably not meant to restart the groups of the `chosen` nodes.
     """
     chosen_nodes = [node for node in topology.nodes if node.name in chosen]
     if len(chosen_nodes) == 1 and _is_written_for(command, chosen_nodes[0], topology):
-        return ((chosen_nodes[0].name,),)
+        return tuple((name,) for name in topology.names)
     nodes_by_argv = group_pairs((tuple(fill_placeholders(command, node)), node) for node in topology.nodes)
     groups = []
     for nodes in nodes_by_argv.values():
-        if not any(node.name in chosen for node in nodes):
-            continue
-        if len(nodes) > 1:
+        if len(nodes) > 1 and any(node.name in chosen for node in nodes):
             _check_shared_command(command, nodes, topology)
         groups.append(tuple(node.name for node in nodes))
     return tuple(groups)

@@ -18,7 +18,7 @@ from clusterboot.wire.ask import Asker
 class RollRequest:
     """The input for a run of `roll`.
 
-    `groups` has a group for each distinct command. `before_step` is called before each change.
+    `all_groups` has a group for each distinct command. `before_step` is called before each change.
     `restart` runs the user's command for a group and returns the exit status. `restart` also takes file
     descriptors, which stay open as long as the command runs, even if this run is killed.
 
@@ -33,7 +33,7 @@ class RollRequest:
     topology: Topology
     fleet: Asker
     report: Reporter
-    groups: tuple[Group, ...]
+    all_groups: tuple[Group, ...]
     before_step: Callable[[], None]
     restart: Callable[[Group, Sequence[int]], Awaitable[int]]
     seconds: float
@@ -46,6 +46,12 @@ class RollRequest:
     save_value: SaveValue | None = None
     record_added: RecordAddedKeys | None = None
     lock: Lock | None = None
+
+    @property
+    def groups(self) -> list[Group]:
+        """The groups of the nodes that have to restart."""
+        chosen = set(self.nodes or self.topology.names)
+        return [group for group in self.all_groups if chosen.intersection(group)]
 
     @property
     def affected(self) -> frozenset[str]:

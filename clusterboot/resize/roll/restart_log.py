@@ -4,24 +4,27 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable
 
-from clusterboot.core.application.acl_list import parse_users
 from clusterboot.core.nodes.borrowed import original_settings
-from clusterboot.core.nodes.views import View
-from clusterboot.core.observe.setups import ACL_LIST
+from clusterboot.core.nodes.views import View, Views
+from clusterboot.core.observe.fit_nodes import read_logins
+from clusterboot.core.safety.fitness import Setup, weakened_problems
 from clusterboot.errors import Problem, raise_problems
 from clusterboot.events import Note, Reporter, Warnings
 from clusterboot.resize.handover import users_in_use
 from clusterboot.resize.roll import restarts
-from clusterboot.resize.roll.restarts import Setup
-from clusterboot.wire.ask import Asker
-from clusterboot.wire.replies import as_strings, parse_config
+from clusterboot.resize.roll.last_restart import counterparts
+from clusterboot.resize.roll.restart_order import Group
+from clusterboot.topology import Topology
+from clusterboot.wire.ask import Asker, ask_each
+from clusterboot.wire.replies import parse_config
 
 
 class RestartLog:
     """The restarts of one run. `changes` is as in `RollResult`. The methods raise NodeFailed."""
 
-    def __init__(self, fleet: Asker, report: Reporter) -> None:
+    def __init__(self, fleet: Asker, topology: Topology, report: Reporter) -> None:
         self._fleet = fleet
+        self._topology = topology
         self._report = report
         self.changes: list[tuple[str, str]] = []
         self.warnings = Warnings(report)
@@ -61,17 +64,40 @@ class RestartLog:
         for change in changes:
             self._report(Note(f"changed on {view.name}: {change}"))
 
-    async def check_losses(self, members: Collection[str]) -> None:
-        """Raise NodeFailed if the last restart lost a user that clients are using; warn of other losses."""
+    async def check_losses(self, views: Views) -> None:
+        """Raise NodeFailed if the last restart has weakened a node, or lost a user that clients are using.
+
+        Warns of other losses. `views` show all members, once the restarted nodes are in sync.
+        """
         used_by_group = self._users_before_restart
         self._users_before_restart = set()
+        problems = []
         while self._unchecked:
             before, after = self._unchecked.pop(0)
-            await self._check_node(before, after, members, used_by_group)
+            view = views[after.view.name]  # during a full sync, INFO shows no AOF
+            primary = views.primary_of(view)
+            problems += weakened_problems(after._replace(view=view), [before], primary, self._topology)
+            problems += await self._check_users(before, after, views, used_by_group)
+        raise_problems(problems)
 
-    async def _check_node(
+    async def weakened_earlier(
+        self, groups: Collection[Group], views: Views, skipped: Collection[str]
+    ) -> list[Problem]:
+        """Return the problems of the nodes that are still weakened, in `groups` that restarted before."""
+        if not groups:
+            return []
+        setups = await self._read_all(views)
+        problems = []
+        for group in groups:
+            for name in group:
+                primary = views.primary_of(views[name])
+                if others := counterparts(name, group, setups, is_skipped=name in skipped):
+                    problems += weakened_problems(setups[name], others, primary, self._topology)
+        return problems
+
+    async def _check_users(
         self, before: Setup, after: Setup, members: Collection[str], used_by_group: set[str]
-    ) -> None:
+    ) -> list[Problem]:
         lost = restarts.lost_users(before, after)
         # If no user was lost, ask no member.
         users_by_member = dict.fromkeys(members, lost) if lost else {}
@@ -83,13 +109,19 @@ class RestartLog:
         # If both dicts have a warning about the same loss, the earlier warning wins.
         self._warning_by_loss = new_warning_by_loss | self._warning_by_loss
         self.warnings.add(self._warning_by_loss.values())
-        raise_problems(restarts.lost_user_problem(before.view.name, user, lost[user]) for user in needed)
+        return [restarts.lost_user_problem(before.view.name, user, lost[user]) for user in needed]
 
     async def _read(self, view: View) -> Setup:
-        acl_reply, config_reply = await self._fleet.ask(view.name, ACL_LIST, ("CONFIG", "GET", "*"))
-        settings = original_settings(parse_config(config_reply))
-        users = parse_users(as_strings(acl_reply))
-        return Setup(view=view, settings=settings, users=users)
+        setups = await self._read_all(Views({view.name: view}))
+        return setups[view.name]
+
+    async def _read_all(self, views: Views) -> dict[str, Setup]:
+        setups = await read_logins(self._fleet, views)
+        configs = await ask_each(self._fleet, views, ("CONFIG", "GET", "*"))
+        return {
+            name: setup._replace(settings=original_settings(parse_config(configs[name])))
+            for name, setup in setups.items()
+        }
 
 
 def _ignore(_warnings: Iterable[Problem]) -> None:

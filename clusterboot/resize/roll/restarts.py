@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Mapping, Sequence
-from typing import NamedTuple
 
 from clusterboot.base.command_lines import call_line
 from clusterboot.base.passwords import may_be_secret
 from clusterboot.base.wording import join_few
-from clusterboot.core.application.acl_list import Users
-from clusterboot.core.application.settings import persistence_of, show_value
+from clusterboot.core.application.acl_list import ANY_LOGIN
+from clusterboot.core.application.settings import show_value
 from clusterboot.core.application.users import (
     Lockout,
     locked_out,
@@ -18,7 +17,7 @@ from clusterboot.core.application.users import (
     unverified_user_warning,
     unverified_users,
 )
-from clusterboot.core.nodes.views import View
+from clusterboot.core.safety.fitness import Setup
 from clusterboot.errors import Problem, node_problem, warning
 
 # CONFIG GET lists many settings under two names. These replacements turn an alias into the usual name.
@@ -37,17 +36,6 @@ _COMMAND_SIGN = "+"
 # By a rule's first character, the rule that grants everything of that kind.
 _WIDEST_RULES = {"+": "+@all", "~": "~*", "%": "~*", "&": "&*"}
 _ACL_LIST = call_line(names=(), command="ACL LIST")
-
-
-class Setup(NamedTuple):
-    """All of a node's settings and users. `settings` or `users` is empty if the node does not show them."""
-
-    view: View
-    settings: Mapping[str, str]
-    users: Users
-
-    def __repr__(self) -> str:  # leave out the settings, because they include passwords
-        return f"Setup({self.view.name})"
 
 
 def describe_changes(before: Setup, after: Setup) -> list[str]:
@@ -135,7 +123,8 @@ def _partial_losses(before: Setup, after: Setup) -> Iterator[str]:
         if not old.enabled:
             continue
         lost_passwords = old.passwords - new.passwords
-        if lost_passwords:
+        # A user that needed no password has lost none. One that needs none now stops the run (`fitness`).
+        if lost_passwords and ANY_LOGIN not in old.passwords | new.passwords:
             yield f"a password of the user {name}"
         rules_after = new.grants(signs)
         dropped = old.grants(signs) - rules_after
@@ -151,25 +140,15 @@ def loss_warnings(before: Setup, after: Setup, users: Sequence[str]) -> dict[str
     `users` are the users who can no longer log in.
     """
     node = before.view.name
-    restore_command_by_loss: dict[str, str] = {}
-    for loss in _partial_losses(before, after):
-        restore_command_by_loss[loss] = "ACL SETUSER"
+    losses = list(_partial_losses(before, after))
     if users:
-        restore_command_by_loss[f"the login of {name_users(users)}"] = "ACL SETUSER"
-    old_persistence = persistence_of(before.settings)
-    new_persistence = persistence_of(after.settings)
-    was_durable = bool(old_persistence)
-    shows_settings = bool(after.settings)
-    is_as_durable = new_persistence in (old_persistence, "appendonly")
-    if was_durable and shows_settings and not is_as_durable:
-        loss = "its AOF (appendonly)" if old_persistence == "appendonly" else "its save points (save)"
-        restore_command_by_loss[loss] = "CONFIG SET"
+        losses.append(f"the login of {name_users(users)}")
     warnings = {}
     if unverified := unverified_users(before.users, after.users):
         warnings[f"perhaps {name_users(unverified)}"] = unverified_user_warning(node, unverified)
-    for loss, command in restore_command_by_loss.items():
+    for loss in losses:
         message = f"{node} lost {loss} when it restarted, and the next nodes probably will too."
-        hint = f"if this is unintended, press Ctrl-C. Restore it with {command} on the restarted nodes, "
+        hint = "if this is unintended, press Ctrl-C. Restore it with ACL SETUSER on the restarted nodes, "
         hint += "and only then add it to all config files"
         warnings[loss] = warning("lost-at-restart", message, node, hint=hint)
     return warnings

@@ -2,13 +2,15 @@
 
 A group is all nodes that get the same command: one node, or all nodes of a host or a zone.
 
-    look         the cluster must be Ready, and no other run may be active
+    look         the cluster must be Ready, no other run may be active, and no earlier run may have stopped
+                 at a node that is still weakened
     save         rescue any keys that a node has outside the slots that it serves; a restart would delete them
     step         either fail over to a replica, once that replica has its keys on disk, or restart a group
                  with the user's command; former primaries first redirect their clients for a while
     wait         until the servers are new processes and have loaded their data, those without a volume have
                  rejoined, the cluster is Ready again, and the group's AOFs are complete
-    compare      the nodes' users and settings with those from before their restart
+    compare      the nodes' users and settings with those from before their restart, and stop if a node is
+                 weakened (`safety/fitness`)
     switch back  at the end, until the primaries are spread over zones and hosts as well as at the start
 
 After each step, `roll` polls the nodes again, and stops if anything seems wrong. `roll/restart_order` chooses
@@ -17,7 +19,7 @@ the next step. `roll` calls `up` to wait for Ready, and to move the slots off a 
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import replace
 
 from clusterboot import errors
@@ -28,16 +30,18 @@ from clusterboot.core.keys.unserved_keys import count_unserved_keys, unserved_wa
 from clusterboot.core.nodes.views import Views
 from clusterboot.core.plan.steps import Failover, Restart
 from clusterboot.core.results import RollResult, UpResult
-from clusterboot.errors import Exit, Kind, Problem, raise_problems
+from clusterboot.errors import Exit, Kind, Problem, Refused, raise_problems
 from clusterboot.events import Note, Phase
 from clusterboot.resize.roll import restart_order
 from clusterboot.resize.roll.checks import check_next_steps, check_plan, refuse_other_run
 from clusterboot.resize.roll.failovers import Failovers
+from clusterboot.resize.roll.last_restart import last_restarted
 from clusterboot.resize.roll.layouts import with_current_slots, with_emptied_primary
 from clusterboot.resize.roll.request import RollRequest
 from clusterboot.resize.roll.restart_group import drain, noticing_demotion, restart_group
 from clusterboot.resize.roll.restart_log import RestartLog
 from clusterboot.resize.roll.restart_order import (
+    Group,
     Step,
     SwitchBack,
     barred_warnings,
@@ -82,11 +86,12 @@ class _Run:
         self.request = request
         self._result = RollResult(request.topology, steps=(), left=(), nodes=(), dry_run=request.dry_run)
         self._start = now()
-        self._log = RestartLog(request.fleet, request.report)
+        self._log = RestartLog(request.fleet, request.topology, request.report)
         self._failovers = Failovers(request, self._log.warnings.add)
         self._selected = frozenset(request.nodes or request.topology.names)
         self._finished: frozenset[str] = frozenset()  # the selected nodes that are done
         self._switch_back = SwitchBack()
+        self._to_recheck: Collection[Group] = ()  # see `_check_earlier_run`
 
     @property
     def _skipped(self) -> frozenset[str]:
@@ -127,9 +132,23 @@ class _Run:
     async def check(self, views: Views) -> None:
         """Raise an error if anything forbids the run. Changes nothing."""
         steps = self._plan(views)
+        await self._check_earlier_run(steps, views)
         await check_plan(self.request, steps, views, self._log.warnings.add)
         self._log.warnings.add(endangered_aof_warnings(self._switch_back.nodes, views))
         self._result = await _save_unserved(self.request, self._result, views, dry_run=True)
+
+    async def _check_earlier_run(self, steps: Sequence[Step], views: Views) -> None:
+        """Raise Refused if an earlier run has stopped at nodes that are still weakened.
+
+        If the first step restarts those nodes, that may repair them. They are then checked after that step.
+        """
+        restarted = last_restarted(views, self.request.all_groups, self._finished)
+        problems = await self._log.weakened_earlier(restarted, views, self._skipped)
+        first_to_restart = steps[0].nodes if steps and isinstance(steps[0], Restart) else ()
+        if any(problem.node not in first_to_restart for problem in problems):
+            raise Refused(*(problem._replace(exit=Exit.REFUSED) for problem in problems))
+        if problems:
+            self._to_recheck = restarted
 
     def forecast(self, views: Views) -> RollResult:
         """Return the result of a dry run."""
@@ -193,7 +212,10 @@ class _Run:
         )
         self._update(up_result)
         self._finished = self._finished.union(required)
-        await self._log.check_losses(request.topology.names)
+        views = await current_views(request)
+        await self._log.check_losses(views)
+        raise_problems(await self._log.weakened_earlier(self._to_recheck, views, self._skipped))
+        self._to_recheck = ()
 
     async def move_slots_back(self) -> None:
         """Give the primaries that were emptied for their restart their slots again."""

@@ -1,4 +1,5 @@
-# Changing one of these settings restarts the servers, one at a time.
+# Changing one of these settings restarts the servers, one at a time. Before you turn off the AOF, or lower
+# maxmemory below the data, make that change with 'clusterboot call topology.yaml -- CONFIG SET ...'.
 redis_maxmemory: 1gb
 redis_appendonly: true
 redis_node_timeout_ms: 15000

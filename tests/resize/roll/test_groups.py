@@ -46,7 +46,8 @@ class Cluster:
         self.topology = topology(*self.nodes.values())
 
     def groups(self, command, chosen=""):
-        return find_groups(command.split(), self.topology, chosen.split() or self.topology.names)
+        names = chosen.split() or self.topology.names
+        return [group for group in find_groups(command.split(), self.topology, names) if {*group} & {*names}]
 
     def plan(self, command, chosen="", done=(), resumed=False):
         groups = self.groups(command, chosen)

@@ -11,11 +11,12 @@ from clusterboot.core.application.acl_list import parse_users
 from clusterboot.core.goal.adopt import adopt_cluster
 from clusterboot.core.nodes import borrowed
 from clusterboot.core.plan.steps import Failover
+from clusterboot.core.safety.fitness import Setup
 from clusterboot.errors import NodeFailed
 from clusterboot.events import Note
 from clusterboot.resize.roll.restart_log import RestartLog
 from clusterboot.resize.roll.restart_order import barred_warnings, plan_restarts
-from clusterboot.resize.roll.restarts import Setup, describe_changes, loss_warnings
+from clusterboot.resize.roll.restarts import describe_changes, loss_warnings
 from tests.core.application.clusters import SIX, configured, messages, six
 from tests.models.scripted import DEFAULT_SETTINGS
 
@@ -59,11 +60,11 @@ async def restart_replicas(in_use_on, report=lambda event: None):
     async def ask(name, *commands):
         if commands == (("CLIENT", "LIST"),):
             return ["cmd=get user=app" if name in {*in_use_on} - restarted else ""]
-        if name in restarted:
-            return [["user default on nopass"], ["appendonly", "no"]]
-        return [["user default on nopass", "user app on #a1"], ["appendonly", "yes"]]
+        if commands == (("ACL", "LIST"),):
+            return [["user default on nopass", *(() if name in restarted else ["user app on #a1"])]]
+        return [["appendfsync", "no" if name in restarted else "always"]]
 
-    log, views = RestartLog(SimpleNamespace(ask=ask), report), six()
+    log, views = RestartLog(SimpleNamespace(ask=ask), SIX, report), six()
     for name in "de":
         setup = await log.before(views[name])
         restarted.add(name)
@@ -83,7 +84,7 @@ async def test_equal_changes_are_listed_once():
     await restart_replicas("", events.append)
     assert [event.text for event in events if isinstance(event, Note)] == [
         "changed on d: user app: gone",
-        "changed on d: appendonly: yes → no",
+        "changed on d: appendfsync: always → no",
         "e has the same changes as d",
     ]
 
@@ -91,8 +92,7 @@ async def test_equal_changes_are_listed_once():
 async def test_other_losses_get_one_warning_each():
     log = await restart_replicas("")
     rest = "when it restarted, and the next nodes probably will too."
-    losses = ["the login of the user app", "its AOF (appendonly)"]
-    assert messages(log.warnings) == [f"d lost {loss} {rest}" for loss in losses]
+    assert messages(log.warnings) == [f"d lost the login of the user app {rest}"]
     assert len(log.changes) == 4
 
 

@@ -90,10 +90,30 @@ def test_the_same_problem_again_is_none() -> None:
     ],
 )
 def test_the_command_that_continues_never_comes_between_a_hint_and_its_lines(remedy, shown):
+    assert advice_of_failed_roll(remedy, ("continue with:", "resume")) == shown
+
+
+def advice_of_failed_roll(remedy, resumption):
     failed = NodeFailed(Problem("fails", "It fails.", exit=Exit.NODE, **remedy))
     failed.partial_result = RollResult(topology("a"), (), (), ())
     shell = SimpleNamespace(fail=lambda name, problems, document: format_advice(problems[0]))
-    assert command._fail(shell, failed, SimpleNamespace(begun=True, resume_command="resume")) == shown
+    return command._fail(shell, failed, SimpleNamespace(begun=True, resumption=resumption))
+
+
+@pytest.mark.parametrize(
+    ("remedy", "shown"),
+    [
+        ({}, "RERUN"),
+        ({"hint": "start it"}, "start it; then RERUN"),
+        ({"hint": "start it, then rerun the same command"}, "start it, then RERUN"),
+        ({"hint": "allow it:", "extra_lines": ("ACL SETUSER",)}, "allow it:\nACL SETUSER\nthen RERUN"),
+    ],
+)
+@pytest.mark.parametrize("words", ["rsync -a conf/ {host}:", "restart {host} s3cret"])
+def test_a_command_that_may_have_a_password_is_not_repeated(remedy, shown, words):
+    advice = advice_of_failed_roll(remedy, command._resumption(words.split(), 0, ["s3cret"]))
+    since = command._format_time(0)
+    assert advice == shown.replace("RERUN", f"rerun the same command with '--since {since}' before '--'")
 
 
 @pytest.mark.parametrize(
@@ -173,7 +193,7 @@ async def test_a_primary_is_replaced_again_only_once_the_others_would_vote(monke
     times = []
     monkeypatch.setattr(failovers, "fail_over", AsyncMock(side_effect=lambda *_, **__: times.append(now())))
     monkeypatch.setattr(failovers, "Saver", lambda *_: AsyncMock())
-    monkeypatch.setattr(failovers, "check_users", AsyncMock())
+    monkeypatch.setattr(failovers, "check_successors", AsyncMock())
     monkeypatch.setattr(failovers, "read_usage", AsyncMock(return_value={}))
     views = Views({name: replace(view, info=info) for name, view in GROUP.items()})
     run = failovers.Failovers(Mock(), Mock())

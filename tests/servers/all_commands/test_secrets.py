@@ -280,3 +280,24 @@ def test_no_password_and_no_data_is_shown_in_any_run(server_kind: str, start: St
     assert sent >= {f"CONNECT {three.addresses[0]} AUTH ops (hidden)", "FLUSHALL"}
     assert any("MIGRATE" in command for command in sent)
     assert all(command in outcomes[-1].err for command in ("CLUSTER RESET HARD → OK", "FLUSHALL → OK"))
+
+
+@pytest.mark.parametrize("output", ["text", "json"])
+def test_roll_shows_no_password_from_the_users_command(output: str, start: Start, tmp_path: Path) -> None:
+    nodes = start(2, password=RIGHT)
+    file = nodes.file(replicas=1, auth={"password": RIGHT})
+    nodes.up(file)
+    log = tmp_path / "log"
+    failing = ("--", "sh", "-c", "exit 1", "{port}", RIGHT, "-a", WRONG)
+    outcomes = [
+        run("roll", file, "-o", output, "--dry-run", *failing),
+        run("roll", file, "-o", output, "--log", log, *failing, exit=5),
+        run("roll", file, "-o", output, "--", f"./restart {{port}} {RIGHT}", exit=None),
+        run("roll", file, "-o", output, "--", f"REDISCLI_AUTH={RIGHT}", "redis-cli", "{port}", exit=None),
+    ]
+    for outcome in outcomes:
+        clean(outcome.out + outcome.err, outcome)
+    clean(log.read_text(), log)
+    failed = outcomes[1].out + outcomes[1].err
+    assert "rerun the same command with '--since " in failed
+    assert "clusterboot roll" not in failed

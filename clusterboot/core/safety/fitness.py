@@ -1,0 +1,254 @@
+"""Whether a node is fit to take another node's keys. Pure.
+
+A node is unfit if it would expose or drop keys that the other node keeps safe:
+
+    always             it lets anybody log in as a user who needs a password, or is disabled, on the other
+    for a failover     its maxmemory is below both the data and the other's maxmemory. A replica ignores that
+                       limit, so the keys are evicted only once it takes over
+    after its restart  as for a failover, or it persists less
+
+The usual cause is a setting that was made only at runtime, or that a new node's config file lacks.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from shlex import quote
+from typing import NamedTuple
+
+from clusterboot.base.command_lines import call_line, quote_argument
+from clusterboot.base.wording import megabytes
+from clusterboot.core.application.acl_list import ANY_LOGIN, Users
+from clusterboot.core.application.settings import persistence_of, settings_of
+from clusterboot.core.nodes.masterauth import primary_by_replica
+from clusterboot.core.nodes.memory import memory_and_limit
+from clusterboot.core.nodes.views import View, Views
+from clusterboot.core.plan.steps import Detach, Failover, MoveSlots, Replicate
+from clusterboot.errors import Problem, node_problem, refusal
+from clusterboot.topology import Auth, Topology
+
+_DEFAULT_USER = "default"
+# The results of `persistence_of`, from the weakest to the strongest.
+_PERSISTENCE = ("", "save", "appendonly")
+
+
+class Setup(NamedTuple):
+    """A node's settings and users. `settings` or `users` is empty if the node does not show them.
+
+    `needs_no_login` means that it hides its users, but serves a connection that has not logged in.
+    """
+
+    view: View
+    settings: Mapping[str, str]
+    users: Users
+    needs_no_login: bool = False
+
+    @property
+    def open_users(self) -> set[str]:
+        """The users as whom anybody can log in."""
+        if self.needs_no_login:
+            return {_DEFAULT_USER}
+        return {name for name, user in self.users.items() if user.enabled and ANY_LOGIN in user.passwords}
+
+    @property
+    def known_settings(self) -> Mapping[str, str]:
+        """The settings, completed from INFO in case the node rejects CONFIG."""
+        return {**settings_of(self.view), **self.settings}
+
+    @property
+    def durability(self) -> int:
+        """How well it is known to keep its keys across a restart. Higher is better."""
+        return _PERSISTENCE.index(persistence_of(self.known_settings))
+
+    def __repr__(self) -> str:  # leave out the settings, because they include passwords
+        return f"Setup({self.view.name})"
+
+
+class Transfer(NamedTuple):
+    """`target` gets the keys of `source`, or takes over from it."""
+
+    source: str
+    target: str
+    is_failover: bool = False
+
+
+def transfers(steps: Iterable[object], views: Views) -> list[Transfer]:
+    """Return the transfers in `steps`, each once. Moved keys also go to the replicas of their target."""
+    primary_of = primary_by_replica(views)
+    found = []
+    for step in steps:
+        match step:
+            case Replicate(node=replica, primary=primary):
+                has_the_keys = primary_of.get(replica, replica) == primary_of.get(primary, primary)
+                if not has_the_keys:
+                    found.append(Transfer(primary, replica))
+                primary_of[replica] = primary
+            case Detach(node=replica):
+                primary_of.pop(replica, None)
+            case Failover(node=successor, peer=primary):
+                found.append(Transfer(primary, successor, is_failover=True))
+                shard = [primary, *_replicas_of(primary, primary_of)]
+                primary_of |= dict.fromkeys(shard, successor)
+                primary_of.pop(successor, None)
+            case MoveSlots(node=source, peer=target):
+                found += [Transfer(source, name) for name in (target, *_replicas_of(target, primary_of))]
+    return [pair for pair in dict.fromkeys(found) if pair.source in views and pair.target in views]
+
+
+def _replicas_of(primary: str, primary_of: Mapping[str, str]) -> list[str]:
+    return [name for name in primary_of if primary_of[name] == primary]
+
+
+def transfer_refusals(
+    planned: Iterable[Transfer], setups: Mapping[str, Setup], topology: Topology
+) -> list[Problem]:
+    """Return the refusals for the targets that are unfit. Each fault is named once, with its first source."""
+    refusals: dict[tuple[str, str | None], Problem] = {}
+    for transfer in planned:
+        source = setups[transfer.source]
+        target = setups[transfer.target]
+        for user in _opened_users(target, [source], topology):
+            refusals.setdefault((transfer.target, user), _open_user_refusal(transfer, user))
+        if transfer.is_failover and (shortage := _memory_shortage(target.view, [source.view])):
+            refusals.setdefault((transfer.target, None), _memory_refusal(transfer, shortage))
+    return list(refusals.values())
+
+
+def weakened_problems(
+    node: Setup, others: Sequence[Setup], primary: View, topology: Topology
+) -> list[Problem]:
+    """Return the reasons to stop because a restart has made `node` weaker than all `others`.
+
+    `others` has the same node before its restart, or else nodes that show how it used to be.
+    """
+    name = node.view.name
+    problems = [_opened_problem(name, user) for user in _opened_users(node, others, topology)]
+    # Shards may differ in size, so only the node's own shard shows how much memory it needs.
+    former = [other.view for other in others if other.view.name == name]
+    if shortage := _memory_shortage(node.view, [primary, *former]):
+        problems.append(_shrunk_problem(name, shortage))
+    weakest = min(others, key=lambda other: other.durability)
+    if _persists_less(node, weakest):
+        problems.append(_lost_persistence_problem(node, weakest))
+    return problems
+
+
+def _opened_users(node: Setup, others: Sequence[Setup], topology: Topology) -> Iterator[str]:
+    """Yield the users as whom anybody can log in on `node`, but on none of the `others`."""
+    for user in sorted(node.open_users):
+        is_closed_elsewhere = all(_keeps_out(other, user, node) for other in others)
+        if is_closed_elsewhere and not _is_declared_open(user, node, others, topology):
+            yield user
+
+
+def _keeps_out(other: Setup, user: str, node: Setup) -> bool:
+    """Whether `other` is known to keep out a client that logs in to `node` as `user`, without a password."""
+    if user in other.users or user == _DEFAULT_USER:
+        return user not in other.open_users
+    # A user that only `node` has may be meant for health checks. It counts if it gives new access to keys.
+    has_keys = bool(node.users[user].grants("~%"))
+    return has_keys and bool(other.users) and _DEFAULT_USER not in other.open_users
+
+
+def _is_declared_open(user: str, node: Setup, others: Sequence[Setup], topology: Topology) -> bool:
+    """Whether the topology itself says that `user` has no password on `node`, unlike on other nodes."""
+    logins = {listed.name: listed.auth or Auth() for listed in topology.nodes}
+    login = logins[node.view.name]
+    has_password = login != Auth(username=login.username)
+    if has_password or user != (login.username or _DEFAULT_USER):
+        return False
+    return any(logins[other.view.name] != login for other in others)
+
+
+class _Shortage(NamedTuple):
+    """A node's maxmemory, the memory that its shard uses, and the primary's maxmemory (0: none), in bytes."""
+
+    limit: int
+    used: int
+    primary_limit: int
+
+    @property
+    def phrase(self) -> str:
+        """Completes "the node …"."""
+        phrase = f"has a maxmemory of {megabytes(self.limit)} for {megabytes(self.used)} of data, so as a "
+        return phrase + "primary it would evict keys or reject writes"
+
+
+def _memory_shortage(node: View, others: Sequence[View]) -> _Shortage | None:
+    """Return the shortage if `node` can hold less than all `others`, and not the data of the first of them.
+
+    A full cache is over its limit too, but then the limits are equal.
+    """
+    _, limit = memory_and_limit(node)
+    used, primary_limit = memory_and_limit(others[0])
+    if not limit or not used or used <= limit:
+        return None
+    other_limits = (memory_and_limit(other)[1] for other in others)
+    if any(other_limit is not None and other_limit <= limit for other_limit in other_limits):
+        return None
+    return _Shortage(limit, used, primary_limit or 0)
+
+
+def _persists_less(node: Setup, other: Setup) -> bool:
+    may_have_save_points = "save" not in node.known_settings  # it rejects CONFIG
+    if may_have_save_points and persistence_of(other.known_settings) == "save":
+        return False
+    return node.durability < other.durability
+
+
+def _open_user_refusal(transfer: Transfer, user: str) -> Problem:
+    source, target, _ = transfer
+    message = (
+        f"{target} lets anybody log in as the user {user}, unlike {source}, so it would expose the keys."
+    )
+    hint = "give that user the same password there, or disable it, both with ACL SETUSER and in the config "
+    hint += "file or aclfile. Then rerun the same command"
+    return refusal("user-open", message, node=target, peer=source, hint=hint)
+
+
+def _memory_refusal(transfer: Transfer, shortage: _Shortage) -> Problem:
+    source, target, _ = transfer
+    raise_limit = call_line([target], f"CONFIG SET maxmemory {shortage.primary_limit}")
+    hint = f"run '{raise_limit}', change its config file too, then rerun the same command"
+    return refusal("too-little-memory", f"{target} {shortage.phrase}.", node=target, peer=source, hint=hint)
+
+
+def _opened_problem(name: str, user: str) -> Problem:
+    repair = (
+        f"give that user a password, or disable it, in all config files or aclfiles, and restart {name} again"
+    )
+    phrase = f"lets anybody log in as the user {user}"
+    return _weakened_problem(name, phrase, repair, [f"ACL SETUSER {quote(user)} on nopass"])
+
+
+def _shrunk_problem(name: str, shortage: _Shortage) -> Problem:
+    repair = _set_again(name, f"maxmemory {shortage.primary_limit}")
+    return _weakened_problem(name, shortage.phrase, repair, [f"CONFIG SET maxmemory {shortage.limit}"])
+
+
+def _lost_persistence_problem(node: Setup, other: Setup) -> Problem:
+    name = node.view.name
+    save_points = other.known_settings.get("save", "")
+    turn_off = []
+    if persistence_of(other.known_settings) == "appendonly":
+        phrase = "has no AOF (appendonly)"
+        repair = _set_again(name, "appendonly yes")
+        turn_off.append("CONFIG SET appendonly no")
+    else:
+        phrase = "has no save points (save)"
+        repair = _set_again(name, f"save {quote_argument(save_points)}")
+    if save_points and node.known_settings.get("save") == "":
+        turn_off.append('CONFIG SET save ""')
+    return _weakened_problem(name, phrase, repair, turn_off)
+
+
+def _set_again(name: str, setting: str) -> str:
+    # A node that gets appendonly only from its config file starts from an old AOF, or empty.
+    return f"run '{call_line([name], f'CONFIG SET {setting}')}', and only then add that to the config files"
+
+
+def _weakened_problem(name: str, phrase: str, repair: str, same_change: Iterable[str]) -> Problem:
+    """`same_change` has the commands that make the other nodes as weak."""
+    on_all_nodes = " && ".join(call_line((), command) for command in same_change)
+    hint = f"{repair}. If the change is intended, run '{on_all_nodes}' instead"
+    return node_problem("weaker-after-restart", f"since its restart, {name} {phrase}.", name, hint=hint)

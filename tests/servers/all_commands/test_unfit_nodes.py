@@ -1,0 +1,171 @@
+"""Keys never go to a node that would expose or drop them, and no rerun of `roll` gets past such a node."""
+
+from __future__ import annotations
+
+import re
+import shlex
+
+import pytest
+
+from tests.harness.resp import Connection, Error
+from tests.harness.servers import AOF
+from tests.servers.disks import QUICK
+from tests.servers.pool import problems, run
+from tests.servers.roll.service_manager import Unit
+from tests.servers.trio import fill, layout
+
+pytestmark = pytest.mark.about("clusterboot")
+
+OPS = ("--user", "ops", "on", ">pw", "~*", "&*", "+@all")
+LOGIN = {"username": "ops", "password": "pw"}
+REPLICATION = ("--masteruser", "ops", "--masterauth", "pw")
+LONG_AGO = "2020-01-01T00:00:00+00:00"
+
+
+def as_ops(nodes, index, *command):
+    with Connection(nodes.addresses[index]) as connection:
+        connection.call("AUTH", "ops", "pw")
+        return connection.call(*command)
+
+
+def roll(unit, file, *flags, exit=0):  # noqa: A002
+    with unit.working():
+        return run("roll", file, "-o", "json", *flags, *unit.command, exit=exit, timeout=120)
+
+
+def follow(hint, pattern):
+    """Run the command lines that `pattern` finds in a hint."""
+    for line in re.search(pattern, hint)[1].split(" && "):
+        run(*shlex.split(line)[1:])
+
+
+def since_of(problem):
+    return re.search(r"--since (\S+)", problem["hint"])[1]
+
+
+@pytest.mark.parametrize("rules", [(), ("-acl",)], ids=["users listed", "users hidden"])
+@pytest.mark.parametrize("place", [0, "5-16383"], ids=["replica", "move"])
+def test_no_key_goes_to_a_new_node_without_the_password(start, server_kind, place, rules):
+    nodes = start(2, kind=server_kind, extra=(*OPS, *rules, *REPLICATION, *QUICK))
+    nodes.up(nodes.file(nodes=nodes.addresses[:1], auth=LOGIN))
+    fill(nodes, 0, range(10), 20)
+    nodes.ok(0, "CONFIG", "SET", "requirepass", "closed")
+    file = layout(nodes, "0-4" if place else "0-16383", place, auth=LOGIN)
+    flags = ["-o", "json", *(["--rebalance"] if place else [])]
+    for dry_run in (["--dry-run"], []):
+        assert nodes.up(file, *flags, *dry_run, exit=3).named() == [("user-open", "n1", "n0")]
+    assert nodes.ok(1, "CLUSTER", "NODES").count("\n") == 1
+
+    nodes.ok(1, "CONFIG", "SET", "requirepass", "another")
+    nodes.up(file, *flags)
+    assert as_ops(nodes, 1, "DBSIZE") > 0
+    assert isinstance(nodes.call(1, "DBSIZE"), Error)
+
+
+def test_a_node_without_a_password_joins_if_the_topology_says_so(start, server_kind):
+    nodes = start(2, kind=server_kind, extra=QUICK)
+    nodes.ok(1, "CONFIG", "SET", "masterauth", "closed")
+    nodes.ok(0, "CONFIG", "SET", "requirepass", "closed")
+    first, second = nodes.entries()
+    nodes.up(nodes.file(nodes=[{**first, "auth": {"password": "closed"}}, second], replicas=1))
+    assert nodes.ok(1, "ROLE")[0] == "slave"
+
+
+def full_shard(start, kind, *options):
+    """Return a primary with 20 MB of keys that can be evicted, and its replica."""
+    extra = (*QUICK, "--maxmemory-policy", "allkeys-lru", *options)
+    nodes = start(2, kind=kind, node_timeout=1000, extra=extra, slowlog=False)
+    nodes.configure({"maxmemory": "100mb"})
+    file = layout(nodes, "0-16383", 0)
+    nodes.ready_up(file)
+    for number in range(200):
+        nodes.ok(0, "SETRANGE", f"key:{number}", 100_000, "x")
+    nodes.wait_replicated(0)
+    return nodes, file
+
+
+def test_a_replica_with_too_little_memory_takes_over_only_from_a_lost_primary(start, server_kind):
+    nodes, file = full_shard(start, server_kind)
+    nodes.ok(1, "CONFIG", "SET", "maxmemory", "12mb")
+    assert roll(Unit(nodes), file, "--node", "n0", exit=3).named() == [("too-little-memory", "n1", "n0")]
+    swapped = layout(nodes, 1, "0-16383")
+    refused = nodes.up(swapped, "--rebalance", "-o", "json", exit=3)
+    assert refused.named() == [("too-little-memory", "n1", "n0")]
+    follow(problems(refused)[0]["hint"], "run '(.*?)'")
+    nodes.up(swapped, "--rebalance")
+    assert (nodes.ok(1, "ROLE")[0], nodes.ok(1, "DBSIZE")) == ("master", 200)
+
+    nodes.ok(0, "CONFIG", "SET", "maxmemory", "12mb")
+    nodes.servers.kill(1)
+    survivor = nodes.file(nodes=nodes.addresses[:1], retire=nodes.addresses[1:])
+    nodes.up(survivor, "--rebalance", "--take-over", nodes.addresses[1], "--wait", "10")
+    assert nodes.ok(0, "ROLE")[0] == "master"
+
+
+def test_roll_stops_at_a_smaller_maxmemory_and_shrinks_a_cache_once_all_nodes_have_it(start, server_kind):
+    nodes, file = full_shard(start, server_kind, "--maxmemory", "12mb")
+    unit = Unit(nodes)
+    stopped = roll(unit, file, exit=5)
+    assert (stopped.named(), nodes.ok(0, "DBSIZE")) == ([("weaker-after-restart", "n1", None)], 200)
+    [problem] = problems(stopped)
+    assert roll(unit, file, "--since", since_of(problem), exit=3).codes() == ["weaker-after-restart"]
+    follow(problem["hint"], "is intended, run '(.*?)' instead")
+    roll(unit, file, "--since", since_of(problem))
+    assert sorted(unit.restarted) == sorted(nodes.addresses)
+    assert 0 < nodes.ok(1, "DBSIZE") < 200
+
+
+@pytest.mark.parametrize(
+    ("setting", "value", "rules"),
+    [
+        ("requirepass", "closed", ()),
+        ("requirepass", "closed", ("-acl",)),
+        ("appendonly", "yes", ()),
+        ("save", "900 1", ()),
+    ],
+)
+@pytest.mark.long
+def test_no_rerun_gets_past_a_weakened_node(start, server_kind, setting, value, rules):
+    config = []
+    nodes = start(
+        4, kind=server_kind, node_timeout=1000, extra=lambda _: (*OPS, *rules, *REPLICATION, *QUICK, *config)
+    )
+    file = layout(nodes, "0-8191", "8192-16383", 0, 1, auth=LOGIN)
+    nodes.ready_up(file)
+    fill(nodes, 0, range(10), 20)
+    nodes.configure({setting: value})
+    unit = Unit(nodes)
+    weakened = [("weaker-after-restart", "n2", None)]
+    stopped = roll(unit, file, exit=5)
+    assert stopped.named() == weakened
+    [problem] = problems(stopped)
+    for flags in (["--since", since_of(problem)], ["--node", "n0", "--node", "n1", "--node", "n3"]):
+        assert roll(unit, file, *flags, exit=3).named() == weakened
+    assert roll(unit, file, exit=5).named() == weakened
+    assert unit.restarted == [nodes.addresses[2]] * 2
+
+    config += [f"--{setting}", *value.split()]
+    if setting == "requirepass":
+        roll(unit, file, "--node", "n2")
+    else:
+        follow(problem["hint"], "run '(.*?)', and only then")
+    roll(unit, file, "--since", since_of(problem))
+    assert {*unit.restarted} == {*nodes.addresses}
+    assert [as_ops(nodes, index, "CONFIG", "GET", setting)[1] for index in range(4)] == [value] * 4
+    assert as_ops(nodes, 2, "DBSIZE") == 20
+
+
+@pytest.mark.parametrize("with_aof", [(0, 1), (2, 3)], ids=["primaries", "replicas"])
+@pytest.mark.long
+def test_an_aof_on_one_node_of_each_shard_survives_single_restarts_and_reruns(start, server_kind, with_aof):
+    nodes = start(
+        4, kind=server_kind, node_timeout=1000, extra=lambda i: (*QUICK, *(AOF if i in with_aof else ()))
+    )
+    file = layout(nodes, "0-8191", "8192-16383", 0, 1)
+    nodes.ready_up(file)
+    unit = Unit(nodes)
+    for name in ("n2", "n3", "n0", "n1"):
+        roll(unit, file, "--node", name)
+        roll(unit, file, "--since", LONG_AGO, "--dry-run")
+        roll(unit, file, "--dry-run")
+    assert len(unit.restarted) == 4
