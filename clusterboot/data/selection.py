@@ -43,16 +43,13 @@ class Selection(NamedTuple):
         return phrase
 
     def databases(self, view: View) -> dict[int, int]:
-        """Return a server's key count for each selected database that is not empty.
+        """Return a server's key count for each selected database that may have keys.
 
+        That always includes database 0, because some servers, such as Kvrocks, count keys only on request.
         The counts include the keys that do not match `pattern`.
         """
-        counts = {}
-        for number, key_count in sorted(view.databases.items()):
-            is_selected = self.database is None or self.database == number
-            if key_count and is_selected:
-                counts[number] = key_count
-        return counts
+        counts = {0: 0} | {number: count for number, count in sorted(view.databases.items()) if count}
+        return {number: count for number, count in counts.items() if self.database in (None, number)}
 
     def target_database(self, database: int) -> int:
         """Return the database that gets the keys from a source's `database`."""

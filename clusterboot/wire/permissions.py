@@ -54,3 +54,19 @@ async def missing_permissions(
         user = denials[0].user
         denied.append(permission_problem(node, denials, rules_by_user[user]))
     return denied + unsupported
+
+
+async def queued_permission_problem(fleet: Asker, node: str, command: Command) -> Problem | None:
+    """Return the problem if a node would deny a command that has no harmless form, or does not support it.
+
+    The command is queued in a transaction, which ends with its connection. The answer is None if the user may
+    not run MULTI. Raises NodeFailed if the node does not answer.
+    """
+    with fleet.separate_connections() as separate:
+        [opened] = await separate.ask(node, ("MULTI",))
+        if isinstance(opened, Rejected):
+            return None
+        [queued] = await separate.ask(node, command)
+    if isinstance(queued, Rejected) and queued.denied_or_unknown:
+        return explain_reply(queued, node)
+    return None

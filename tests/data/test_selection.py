@@ -78,3 +78,12 @@ def test_an_unclear_selection_is_a_usage_error(flags):
     assert run("restore", "dump.rdb", "t.yaml", *shlex.split(flags), "-o", "json", exit=2).codes() == [
         "usage"
     ]
+
+
+@pytest.mark.parametrize("source", ["old", "x y"])
+async def test_database_0_is_read_even_if_info_counts_no_keys(world, source):
+    """Kvrocks counts its keys only on request."""
+    for name in source.split():
+        world[name].info["db0"] = "keys=0,expires=0"
+    result = await world.restore(source)
+    assert (world.cluster_keys(), result.keys) == (KEYS, len(KEYS))

@@ -14,6 +14,7 @@ from clusterboot.core.goal.forecast import apply_steps
 from clusterboot.core.nodes.views import Views, group_pairs
 from clusterboot.core.plan.placement import Places
 from clusterboot.core.plan.steps import Replicate, Step
+from clusterboot.core.plan.sync_order import sync_batches
 from clusterboot.core.results import Forecast
 from clusterboot.errors import Problem, warning
 from clusterboot.topology import Topology
@@ -105,14 +106,13 @@ def stopped_write_warnings(places: Places, steps: Iterable[Step], views: Views) 
 def _fewest_replicas(places: Places, steps: Iterable[Step]) -> dict[str, int]:
     """Return the lowest number of replicas of each slot owner that gives a replica to another shard."""
     fewest: dict[str, int] = {}
-    for _, stage in groupby(steps, key=type):
-        # All new replicas of one primary leave their shards together, and sync before the next ones leave.
-        by_primary = group_pairs(
-            (step.primary if isinstance(step, Replicate) else "", step) for step in stage
-        )
-        for group in by_primary.values():
-            losing = [places[step.node].primary for step in group if isinstance(step, Replicate)]
-            places = apply_steps(places, group)
+    for kind, stage in groupby(steps, key=type):
+        if kind is not Replicate:
+            places = apply_steps(places, stage)
+            continue
+        for batch in sync_batches(step for step in stage if isinstance(step, Replicate)):
+            losing = [places[step.node].primary for step in batch]
+            places = apply_steps(places, batch)
             counts = Counter(place.primary for place in places.values())
             for name in losing:
                 if name and places[name].slots:

@@ -40,6 +40,7 @@ from clusterboot.core.plan.placement import (
 from clusterboot.core.plan.shares import SlotsOrWeights, plan_moves, slot_shares, slots_or_weights
 from clusterboot.core.plan.spread import improved_pairs
 from clusterboot.core.plan.steps import Failover, Forget, MoveSlots, Replicate, Reset, Step, detach_step
+from clusterboot.core.plan.sync_order import in_sync_order
 from clusterboot.core.safety.leaving import Leaver
 from clusterboot.topology import Node, Topology
 
@@ -384,7 +385,10 @@ def plan_stages(
     owned, wanted = slots_owned_and_wanted(topology, current, final)  # empty if the owners cannot be known
     demotions = _demotions(current, final) if owned else []
     before_moves, after_moves = _split_at_moves(_replicate_steps(current, final), demotions, current, final)
-    stages.append(before_moves)
+    primary_of = _final_primaries(current, final)
+    owners = {final.successors.get(name, name) for name, place in current.items() if place.slots}
+    stages.append(in_sync_order(before_moves, primary_of, owners))
+    primary_of |= {step.node: step.primary for step in before_moves}
     if contents is None and balances_by_contents(topology, views):
         return _without_empty(stages)
     moves: tuple[MoveSlots, ...] = ()
@@ -396,9 +400,20 @@ def plan_stages(
     other_leavers = [leaver for leaver in leavers if leaver not in dead]
     stages.append(_forget_steps(dead, final, views))
     stages.extend(_move_stages(moves, owned, final.drained))
-    stages.append(after_moves)
+    stages.append(in_sync_order(after_moves, primary_of, owners.difference(final.drained)))
     stages.append(_retire_steps(other_leavers, final, views))
     return _without_empty(stages)
+
+
+def _final_primaries(current: Places, final: FinalTarget) -> dict[str, str]:
+    """Return the final primary of each replica's current shard, for the replicas that stay replicas."""
+    primary_of = {}
+    for name, place in current.items():
+        if name in final.successors:
+            primary_of[name] = final.successors[name]
+        elif place.primary and name not in final.promoted:
+            primary_of[name] = final.successors.get(place.primary, place.primary)
+    return {name: primary for name, primary in primary_of.items() if name != primary}
 
 
 def _without_empty(stages: Iterable[Sequence[Step]]) -> tuple[tuple[Step, ...], ...]:

@@ -143,9 +143,15 @@ def outdated_disk_warning(disk: Persistence, reason: str, tls: Tls | None = None
     problem = warning("disk-outdated", message, view.name, kind=Kind.KEYS_AT_RISK)
     has_no_save_points = disk.config.get("save") == ""
     if not disk.has_aof and has_no_save_points:
-        step = f"before {view.name} restarts, delete its dump.rdb if it has one"
-        return problem.with_hint(server_steps=step)
+        return with_deletion_advice(problem)
     return with_admin_commands(problem, "before it restarts", [disk], tls)
+
+
+def with_deletion_advice(problem: Problem) -> Problem:
+    """Return the problem of an empty node with the advice to delete its outdated dump.rdb."""
+    return problem.with_hint(
+        server_steps=f"before {problem.node} restarts, delete its dump.rdb if it has one"
+    )
 
 
 def with_admin_commands(

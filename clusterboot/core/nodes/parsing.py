@@ -208,8 +208,12 @@ def silent_ids(reply: str) -> set[str]:
     `reply` is a reply to CLUSTER NODES.
     """
     cutoff_ms = _server_time(reply) - _MAX_PONG_MS
-    # The time of the ping is 0 once it has been answered.
-    return {id_ for id_, ping_ms, _ in _PING_PONG.findall(reply) if 0 < int(ping_ms) < cutoff_ms}
+    return {id_ for id_, ping_ms in unanswered_pings(reply).items() if ping_ms < cutoff_ms}
+
+
+def unanswered_pings(reply: str) -> dict[str, int]:
+    """Return the time of each ping that awaits its pong, by the peer's ID, according to CLUSTER NODES."""
+    return {id_: int(ping_ms) for id_, ping_ms, _ in _PING_PONG.findall(reply) if int(ping_ms)}
 
 
 def recently_heard_ids(reply: str) -> set[str]:
@@ -335,6 +339,12 @@ def successful_calls(stats: Mapping[str, str], command: str) -> int:
     line = stats.get(f"cmdstat_{command}", "")
     counts = parse_assignments(line.split(","))
     return max(0, to_int(counts.get("calls", "")) - to_int(counts.get("failed_calls", "")))
+
+
+def rejected_calls(stats: Mapping[str, str], command: str) -> int:
+    """Return how many calls of `command` were rejected without running, according to INFO commandstats."""
+    line = stats.get(f"cmdstat_{command}", "")
+    return to_int(parse_assignments(line.split(",")).get("rejected_calls", ""))
 
 
 def has_succeeded(stats: Mapping[str, str], command: str) -> bool:

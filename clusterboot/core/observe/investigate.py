@@ -36,6 +36,7 @@ from clusterboot.core.nodes.parsing import (
     link_states,
     parse_fields,
     parse_nodes,
+    rejected_calls,
     with_silent,
     with_unlinked,
 )
@@ -494,10 +495,4 @@ def _rejected_commands(counters: Mapping[str, str]) -> int:
     This reads commandstats, because the error counts alone are misleading. Every replica sends PING before it
     logs in, and the primary counts that as a NOAUTH error.
     """
-    total = 0
-    for command in ("replconf", "psync"):
-        line = counters.get(f"cmdstat_{command}", "")
-        _, _, rest = line.partition("rejected_calls=")
-        rejected, _, _ = rest.partition(",")
-        total += to_int(rejected)
-    return total
+    return sum(rejected_calls(counters, command) for command in ("replconf", "psync"))

@@ -68,19 +68,19 @@ def interruption_problem(before: View, info: Mapping[str, str]) -> Problem | Non
 
 def rejected_save_warning(disks: Sequence[Persistence], tls: Tls | None) -> Problem:
     """Return the warning for nodes on which this user may not run BGSAVE."""
-    return _unsaved_warning(disks, "may have keys only in memory, because BGSAVE was rejected", tls)
+    return _unsaved_warning(disks, "BGSAVE was rejected", tls)
 
 
 def unknown_persistence_warning(disks: Sequence[Persistence], tls: Tls | None) -> Problem:
     """Return the warning for nodes that do not tell whether they have save points."""
-    state = "may have keys only in memory, because this user cannot check for save points (CONFIG GET, INFO)"
-    return _unsaved_warning(disks, state, tls)
+    return _unsaved_warning(disks, "this user cannot check for save points (CONFIG GET, INFO)", tls)
 
 
-def _unsaved_warning(disks: Sequence[Persistence], state: str, tls: Tls | None) -> Problem:
+def _unsaved_warning(disks: Sequence[Persistence], reason: str, tls: Tls | None) -> Problem:
     names = [disk.view.name for disk in disks]
-    problem = warning("disk-outdated", f"{join_few(names)} {state}.", names[0], kind=Kind.KEYS_AT_RISK)
-    return with_admin_commands(problem, "to save them", disks, tls)
+    message = f"a crash of {join_few(names)} may lose keys or bring back old ones, because {reason}."
+    problem = warning("disk-outdated", message, names[0], kind=Kind.KEYS_AT_RISK)
+    return with_admin_commands(problem, "to save the keys", disks, tls)
 
 
 def stopped_early_warning(names: Sequence[str]) -> Problem:

@@ -1,8 +1,8 @@
 """Tracks which nodes of a rebalance have yet to save their keys to disk, and makes those nodes save.
 
-If a shard has received keys, its nodes save after the last move. Some steps give up a copy of the keys.
-Before such a step, the nodes that keep the keys must save. These nodes are the keepers (`plan/keepers`). Each
-node saves once, unless it receives more keys.
+If a shard has received keys, its nodes save after the last move, and the sources may have to save after them.
+Some steps give up a copy of the keys. Before such a step, the nodes that keep the keys must save. These nodes
+are the keepers (`plan/keepers`). Each node saves once, unless it receives or sends more keys.
 """
 
 from __future__ import annotations
@@ -66,11 +66,20 @@ class PendingSaves:
             if source.key_count and needs_new_view:
                 self._targets[name] = views[name]
             self.note_received(name)
+        for name in views.shard_of(views[source.name]) & self._saver.done:
+            if not views[name].deletes_unowned_keys:  # its last save has the keys that are about to leave
+                self._saver.done.remove(name)
+                self._targets.pop(name, None)  # whatever it has received is on disk
 
     def note_received(self, name: str) -> None:
         """Record that a node receives keys, and therefore has to save."""
         self._receivers.add(name)
         self._saver.done.discard(name)
+
+    @property
+    def moves(self) -> Collection[tuple[str, str]]:
+        """The source and the target of each move."""
+        return self._moves
 
     @property
     def sources(self) -> set[str]:

@@ -35,6 +35,7 @@ async def check_before_changes(run: Run, goal: Goal) -> None:
     problems += await unfit_node_problems(run.fleet, run.topology, views, steps, acted=bool(run.actor.done))
     commands = [(step.node, command_for(step, views)) for step in steps if not isinstance(step, MoveSlots)]
     lacking = await missing_permissions(run.fleet, commands, run.rebalance.permission_probes(goal))
+    lacking += await run.rebalance.missing_stop_permissions(goal)
     has_moves = any(isinstance(step, MoveSlots) for step in steps)
     if run.dry_run and not has_moves:
         # In a dry run, missing permissions are only warnings, so that a read-only user still gets the plan.

@@ -115,6 +115,10 @@ class UpHooks:
         """Return harmless commands that test the ACL permissions needed on each member."""
         return ()
 
+    async def missing_stop_permissions(self, goal: Goal) -> list[Problem]:
+        """Return the missing permissions that would keep a retired server from being stopped."""
+        return []
+
     def has_work(self, goal: Goal) -> bool:
         """Return whether there is any work besides joining nodes."""
         return False

@@ -266,9 +266,11 @@ class BatchSize:
     def __init__(self, origin: Origin, key_count: int, max_keys: int) -> None:
         # This divides the server's memory among the keys of this database only. `origin.average_size` divides
         # it among the keys of all databases.
-        max_average_size = max(1, data_size(origin.view.info) // key_count)
+        max_average_size = max(1, data_size(origin.view.info) // max(1, key_count))
         self._batch_bytes = origin.batch_bytes
-        self._max_keys = min(max_keys, origin.batch_bytes // origin.average_size)
+        self._max_keys = max_keys
+        if origin.view.key_count:  # otherwise the average is unknown
+            self._max_keys = min(max_keys, origin.batch_bytes // origin.average_size)
         # Start as if a full set of batches had been read, with keys of the largest possible average size.
         full_set_bytes = _BATCHES_IN_FLIGHT * origin.batch_bytes
         self._seen_bytes = full_set_bytes

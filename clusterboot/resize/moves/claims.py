@@ -8,26 +8,31 @@ the slot's keys, and no node serves the slot (LOSES_NEW_SLOTS in `core/nodes/kno
 No command shows these flags. But an affected node clears them when a peer claims a slot and the affected node
 lists a different owner for that slot. So the workaround makes the target list one of the source's slots under
 a third primary, and then has the source claim that slot.
+
+Any other difference between the source's claims and the target's view clears the flags too. So without a
+third primary, the source gives up one slot of the move before the target claims it (`give_up_first`).
 """
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import AbstractAsyncContextManager
+from contextlib import AbstractAsyncContextManager, suppress
 from math import inf
 
 from clusterboot.base.addresses import is_ip_address
 from clusterboot.base.slots import Slots
 from clusterboot.core.control.replica_wait import node_changed_error
+from clusterboot.core.nodes.parsing import parse_fields, unanswered_pings
 from clusterboot.core.nodes.views import View, Views
 from clusterboot.errors import NodeFailed
 from clusterboot.resize.moves.slot_owners import GOSSIP_SECONDS, read_peers, send_setslot
-from clusterboot.wire.ask import Asker, now, poll_while
+from clusterboot.wire.ask import CLUSTER_INFO, CLUSTER_NODES, Asker, as_text, ask_or_raise, now, poll_while
 
 # Seconds to wait before a node is asked to send its slot claims again.
 _RESEND_SECONDS = 0.2
 # Seconds between polls that check whether the claims have arrived.
 _POLL_SECONDS = 0.02
+_MEETS_RECEIVED = "cluster_stats_messages_meet_received"
 
 KeepIdle = Callable[[str], AbstractAsyncContextManager[None]]
 """Keeps a node from importing or exporting slots within the block."""
@@ -35,30 +40,60 @@ KeepIdle = Callable[[str], AbstractAsyncContextManager[None]]
 
 async def clear_stale_flags(
     fleet: Asker, source: View, target: View, views: Views, keep_idle: KeepIdle
-) -> None:
+) -> bool:
     """Make `target` clear its flags on `source`'s slots. Call this before `target` receives any slot.
 
     This takes up to 0.3 s. During that time, `target` redirects requests for one slot to a third primary,
-    which knows the real owner. `keep_idle` keeps the third primary out of other moves. Nothing is done if
-    there is no third primary, or if all of `source`'s slots are open. Raises NodeFailed if `target` does not
-    hear from `source`.
+    which knows the real owner. `keep_idle` keeps the third primary out of other moves. Returns False, and
+    does nothing, if there is no third primary, or if all of `source`'s slots are open. Raises NodeFailed if
+    `target` does not hear from `source`.
     """
     other_by_id = {view.id: view for view in views.values() if view.id not in (source.id, target.id)}
     seen_by_source = await read_peers(fleet, source, *other_by_id.values())
     healthy_primaries = [peer for peer in seen_by_source if peer.healthy and not peer.is_replica]
     candidates = [other_by_id[peer.id] for peer in healthy_primaries if peer.id in other_by_id]
-    if not candidates:
-        return
+    if not candidates:  # a node in a handshake cannot stand in, because that crashes the target
+        return False
     third = candidates[0]
     async with keep_idle(third.name):
-        await _reclaim_one_slot(fleet, source, target, third)
+        common = await _common_slots(fleet, source, target)
+        if common:
+            await _reclaim_slot(fleet, source, target, third, next(iter(common)))
+    return bool(common)
 
 
-async def _reclaim_one_slot(fleet: Asker, source: View, target: View, third: View) -> None:
-    common = await _common_slots(fleet, source, target)
-    if not common:
-        return
-    slot = next(iter(common))
+async def give_up_first(fleet: Asker, source: View, target: View, slots: Slots) -> None:
+    """Make `target` clear its flags on `source`'s other slots, by having `source` give up `slots`.
+
+    All their keys must be on `target`, which must claim them right afterward. Until then, for about 0.1 s,
+    the two nodes redirect requests for them to each other. Their own flags end up set, so this also waits
+    until no older claim is on its way. Raises NodeFailed if `target` does not hear from `source`.
+    """
+
+    async def read_bus() -> tuple[str | None, int | None]:
+        """Return how many MEETs the target has received, and when it sent its open ping to the source."""
+        info, nodes = await ask_or_raise(fleet, target.name, CLUSTER_INFO, CLUSTER_NODES)
+        return parse_fields(info).get(_MEETS_RECEIVED), unanswered_pings(as_text(nodes)).get(source.id)
+
+    async def heard() -> bool:
+        # Claims travel over two links. A MEET replaces the source's link, with all that was on it. On the
+        # target's own link, only the answer to an earlier ping can have the old claims.
+        meets, ping = await read_bus()
+        return meets != old_meets and (ping is None or ping != old_ping)
+
+    await send_setslot(fleet, source, slots, "NODE", target.id)
+    try:
+        old_meets, old_ping = await read_bus()
+        await _send_claims(fleet, senders=[source], receiver=target, heard=heard)
+    except NodeFailed:
+        # Open the slots again, so that clients can use them. If that fails too, a later run finishes them.
+        with suppress(NodeFailed):
+            await send_setslot(fleet, source, slots, "NODE", source.id)
+            await send_setslot(fleet, source, slots, "MIGRATING", target.id)
+        raise
+
+
+async def _reclaim_slot(fleet: Asker, source: View, target: View, third: View, slot: int) -> None:
     # First make sure that the source knows the third primary's current epoch. If the target knew a newer
     # epoch than the source, the target would tell the source that the third primary owns the slot. The source
     # would then give up the slot and delete the keys (CLUSTERMSG_TYPE_UPDATE in clusterProcessPacket).

@@ -29,6 +29,7 @@ from clusterboot.core.keys.node_keys import (
 )
 from clusterboot.core.nodes.views import View
 from clusterboot.errors import NodeFailed, Problem, node_problem
+from clusterboot.resize.moves.claims import give_up_first
 from clusterboot.resize.moves.conflicting_values import ConflictingValues
 from clusterboot.resize.moves.copy_pace import CopyPace
 from clusterboot.resize.moves.key_sender import KeySender, WindowState, migrate_address
@@ -64,8 +65,10 @@ class WindowCopy:
         self._handover = Handover(self._fleet, self._source, self._target)
         self._losses = TargetLosses(self._source, self._target, slots)
 
-    async def move(self) -> None:
+    async def move(self, *, source_first: bool = False) -> None:
         """Move the slots, except any that get `stuck`. The slots may already be open between the two nodes.
+
+        With `source_first`, the source gives them up before the target claims them (see `claims`).
 
         Raises NodeFailed if a node rejects a command or does not answer. That leaves the slots open, or the
         new owner set on only one of the two nodes. `half_moved_slots.settle_slots` finishes the move later.
@@ -76,7 +79,10 @@ class WindowCopy:
         await self._move_keys()
         done = self._slots - Slots.from_numbers(self._state.stuck)
         if done:
-            # `_move_keys` has ended with the `look` that `finish` needs.
+            # `_move_keys` has ended with the `look` that `confirm` needs.
+            await self._handover.confirm(done)
+            if source_first:
+                await give_up_first(self._fleet, self._source, self._target, done)
             await self._handover.finish(done)
         if problem := self._losses.memory_problem:
             raise NodeFailed(problem)
@@ -207,6 +213,7 @@ class CopyMover:
     conflicts: ConflictingValues
     report_progress: ReportProgress
     pace: CopyPace
+    source_first: bool = False  # see `WindowCopy.move`
     # Slots are open while they move. If the source or target dies, the replica that replaces it needs the
     # same importing or migrating states.
     opens_slots: ClassVar = True
@@ -230,7 +237,7 @@ class CopyMover:
             return state.keys
 
         async with self.report_progress(moved_keys):
-            await WindowCopy(sender, slots).move()
+            await WindowCopy(sender, slots).move(source_first=self.source_first)
 
     async def must_wait(self, source: View, old_target: View, target: View) -> bool:
         """Return whether the window must stay open until `old_target` is back from its failover.

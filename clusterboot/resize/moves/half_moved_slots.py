@@ -46,7 +46,7 @@ from clusterboot.core.safety.ownerless_slots import ownerless_slots_problem
 from clusterboot.errors import Problem, Refused, error_from, raise_problems
 from clusterboot.events import StepDone
 from clusterboot.resize.moves.conflicting_values import Warn
-from clusterboot.resize.moves.disabled_del import disabled_del_refusals
+from clusterboot.resize.moves.disabled_commands import disabled_del_refusals
 from clusterboot.resize.moves.job_kinds import cancel_jobs
 from clusterboot.resize.moves.merge import nodes_to_merge
 from clusterboot.resize.moves.move import Mover

@@ -12,7 +12,7 @@ from collections.abc import Mapping, Sequence
 
 from clusterboot.base.causes import Cause
 from clusterboot.base.slots import Slots, union
-from clusterboot.base.wording import join_few
+from clusterboot.base.wording import join_few, with_verb
 from clusterboot.core.keys.big_keys import KeySizes, measure_keys
 from clusterboot.core.keys.functions import function_copy_problems
 from clusterboot.core.keys.modules import module_refusals
@@ -24,7 +24,7 @@ from clusterboot.core.plan.steps import MoveSlots, Replicate
 from clusterboot.core.results import PlannedMove
 from clusterboot.core.safety.preflight import databases_needed, describe_databases, missing_databases
 from clusterboot.errors import NodeFailed, Problem, error_from, node_problem, refusal
-from clusterboot.resize.moves.disabled_del import disabled_del_refusals
+from clusterboot.resize.moves.disabled_commands import disabled_del_refusals, nodes_lacking
 from clusterboot.resize.moves.risks import read_risk, risk_warning
 from clusterboot.resize.moves.target_memory import memory_refusals
 from clusterboot.wire.ask import Asker
@@ -97,7 +97,9 @@ async def measure_moves(
     pairs = [(views[source], views[target]) for source, target in pair_names]
     copy_reason_by_pair: dict[tuple[str, str], str] = {}
     for source, target in pairs:
-        copy_reason_by_pair[source.name, target.name] = await _copy_reason(fleet, source, target, views)
+        copy_reason_by_pair[source.name, target.name] = await _copy_reason(
+            fleet, source, target, views, attaching
+        )
     problems: list[Problem] = []
     probes: list[tuple[str, Command]] = []
     atomic_pairs = []
@@ -198,16 +200,19 @@ def _method(copy_reason: str) -> MoveMethod:
     return "copy" if copy_reason else "atomic"
 
 
-async def _copy_reason(fleet: Asker, source: View, target: View, views: Views) -> str:
+async def _copy_reason(
+    fleet: Asker, source: View, target: View, views: Views, attaching: Sequence[Replicate]
+) -> str:
     """Return why slots must be copied rather than migrated atomically, or "" if they need not be.
 
-    Besides the reasons in `non_atomic_reason`, a Redis node may forbid or lack a required command.
+    Besides the reasons in `non_atomic_reason`, a node may forbid or lack a required command.
     """
     reason = non_atomic_reason(source, target, views.values())
     if reason:
         return reason
     if source.kind == "valkey":
-        return ""
+        lacking = await nodes_lacking(fleet, "UNLINK", (source.name, target.name), views, attaching)
+        return f"{with_verb(lacking, 'lacks')} UNLINK, which atomic slot migration needs" if lacking else ""
     denied = await missing_permissions(fleet, _probes_for(source, target, "atomic"))
     if denied:
         rights = "+cluster|migration, +command|info and +acl|cat"

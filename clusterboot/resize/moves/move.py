@@ -15,7 +15,9 @@ import asyncio
 from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
+from dataclasses import replace
 from functools import partial
+from typing import TypeVar
 
 from clusterboot.base.causes import Cause
 from clusterboot.base.slots import Slots, union
@@ -48,6 +50,8 @@ _PROGRESS_SECONDS = 1.0
 # Max retries of a window that fails with CLUSTERDOWN. If another primary has died, the error clears after the
 # failover. But a slot with no owner also causes CLUSTERDOWN, so without a limit we could retry forever.
 _MAX_RETRIES = 5
+
+T = TypeVar("T")
 
 
 class Mover:
@@ -124,7 +128,7 @@ class Mover:
             wait_until_agreed = partial(wait_for_agreement, self._fleet, self._members.views, target, slots)
             await self._retry_after_failovers(wait_until_agreed, target)
 
-    async def _retry_after_failovers(self, work: Callable[[], Awaitable[None]], target: View) -> None:
+    async def _retry_after_failovers(self, work: Callable[[], Awaitable[T]], target: View) -> T:
         """Run `work`. If a primary dies, wait until its replica has taken over, and retry.
 
         There is no retry if `target` dies. The node that replaces `target` must not get more keys until that
@@ -218,9 +222,22 @@ class Mover:
             # Reserve the node as if it were the source. That keeps it out of all other windows.
             return reserve(members.original(name))
 
-        async def clear_flags() -> None:
+        async def clear_flags() -> bool:
             source = members.current(step.node)
-            await clear_stale_flags(self._fleet, source, target, Views(members.views), keep_idle)
+            return await clear_stale_flags(self._fleet, source, target, Views(members.views), keep_idle)
+
+        async def move_one_slot_source_first(copier: CopyMover) -> None:
+            """Move the slot with the fewest keys, whose clients get errors for a moment."""
+            nonlocal remaining
+            while remaining and not self._stopping:
+                [slot] = first_window(remaining, keys)
+                async with reserve(step.node):
+                    await self._move_window(
+                        step, Slots.from_numbers([slot]), replace(copier, source_first=True)
+                    )
+                remaining = [other for other in remaining if other != slot]
+                if slot not in self.stuck:
+                    return
 
         async def move_next_window() -> None:
             nonlocal remaining
@@ -240,8 +257,10 @@ class Mover:
         # A target gets its first slot before other sources may send it keys. If the target died while it
         # owned no slots, its replicas could not take over.
         async with self._first_window_locks[step.peer]:
-            if LOSES_NEW_SLOTS.affects(target) and step.peer not in self.joined:
-                await self._retry_after_failovers(clear_flags, target)
+            may_have_flags = LOSES_NEW_SLOTS.affects(target) and step.peer not in self.joined
+            if may_have_flags and not await self._retry_after_failovers(clear_flags, target):
+                assert isinstance(mover, CopyMover), "these versions have no atomic moves"
+                await move_one_slot_source_first(mover)
             if remaining and self._slot_count(target) == 0:
                 await move_next_window()
         while remaining and not self._stopping:

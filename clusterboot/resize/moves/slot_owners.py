@@ -227,7 +227,7 @@ class Handover:
     async def look(
         self, on_source: Sequence[Command] = (), on_target: Sequence[Command] = ()
     ) -> tuple[list[Reply], list[Reply]]:
-        """Read what `finish` needs to know.
+        """Read what `confirm` and `finish` need to know.
 
         The queries in `on_source` and `on_target` share the round trip. Returns the replies to these queries:
         first the source's, then the target's.
@@ -243,12 +243,11 @@ class Handover:
         self._target_info = target_info
         return source_replies, target_replies
 
-    async def finish(self, slots: Slots) -> None:
-        """Assign `slots` on the target, and then tell the source. This must directly follow a `look`.
+    async def confirm(self, slots: Slots) -> None:
+        """Wait until the target may claim `slots`. This must directly follow a `look`. Changes nothing.
 
-        Raises NodeFailed, without changing anything, if the source is no longer migrating these slots.
+        Raises NodeFailed if the source is no longer migrating these slots.
         """
-        fleet = self._fleet
         source = self._source
         target = self._target
 
@@ -261,6 +260,12 @@ class Handover:
             timed_out = await poll_while(look_again, GOSSIP_SECONDS)
             if timed_out:
                 raise node_changed_error(source, f"{target.name} disagrees about its role, state or epoch")
+
+    async def finish(self, slots: Slots) -> None:
+        """Assign `slots` on the target, and then tell the source. This must follow `confirm`."""
+        fleet = self._fleet
+        source = self._source
+        target = self._target
         # The move continues even if the user may not run BUMPEPOCH. The target's epoch then still rises with
         # each importing slot that the target claims.
         has_highest_epoch = await self._try_to_gain_highest_epoch()

@@ -79,6 +79,7 @@ from clusterboot.resize.rebalance.permissions import needed_permissions
 from clusterboot.resize.rebalance.remaining_work import describe_stage, slot_count, unfinished_problem
 from clusterboot.resize.rebalance.retire import retire
 from clusterboot.resize.rebalance.role_changes import fail_over, move_replicas, needs_sync_first
+from clusterboot.resize.rebalance.save_marks import mark_moves
 from clusterboot.resize.rebalance.stop_servers import RetiredServers
 from clusterboot.resize.rebalance.take_over import TakeoverStage
 from clusterboot.wire.replies import Command
@@ -222,6 +223,10 @@ class Rebalance(UpHooks):
             return ()
         return needed_permissions(self._run, goal, unserved=bool(self._unserved))
 
+    async def missing_stop_permissions(self, goal: Goal) -> list[Problem]:
+        """Return the missing permissions that would keep a retired server from being stopped."""
+        return await self._retired_servers.missing_permissions(goal)
+
     async def measure(self, goal: Goal) -> Goal:
         """Work out which slots move and how, and return the updated goal. Raises if a move is not allowed."""
         run = self._run
@@ -333,10 +338,12 @@ class Rebalance(UpHooks):
         if unserved_keys:
             run.report(Note("clients cannot reach some keys: checking whether another tool is moving slots"))
         self._mover.joined = frozenset()  # from here on, even a new member may have flags from a move
+        earlier_moves = set(self._saves.moves)
         had_work = await settle_slots(
             run.fleet, run.names, goal.views, self._mover, unserved_keys, run.served
         )
         if had_work:
+            await mark_moves(run.fleet, set(self._saves.moves) - earlier_moves, goal.views)
             await resolve_disputes(run.fleet, run.actor, run.names)
             self.planned_moves = ()
             self.repaired = True
@@ -518,6 +525,7 @@ class Rebalance(UpHooks):
             # Shorten the sources' job logs. This setting is reverted only once the cluster is Ready, because
             # a source may die during the move, and its replica may then finish the move.
             await run.boost.borrow(sources_slowed_by_job_log(moves, views), job_log=True)
+        await mark_moves(run.fleet, pairs, views)
         await self._mover.run(moves, views)
         # Turn replica migration back on only after the pinned nodes know the slots' new owners. Otherwise a
         # replica could learn late that its primary's last slot has moved, and start replicating the target.

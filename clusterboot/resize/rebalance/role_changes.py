@@ -32,6 +32,7 @@ from clusterboot.core.nodes.waiting_replicas import rejects_reads
 from clusterboot.core.observe.look import look_at
 from clusterboot.core.plan.open_slots import needs_settling
 from clusterboot.core.plan.steps import CommandStep, Failover, MoveSlots, Replicate
+from clusterboot.core.plan.sync_order import sync_batches
 from clusterboot.errors import NodeFailed
 from clusterboot.events import Event, Note, Reporter
 from clusterboot.resize.redirects import reconnect_delay
@@ -302,10 +303,9 @@ async def move_replicas(
 ) -> None:
     """Make nodes replicate other primaries. Each node is a replica in a live shard, or a drained primary.
 
-    The primaries get their new replicas one primary at a time. A primary's new replicas must have its data
-    before the next primary gets any replicas. Until a replica has that data, it rejects reads and its
-    elections are turned off. `skip_delay` shortens that time by turning off the primary's sync delay. Pass it
-    only for a Ready cluster.
+    The steps run in their order, in batches (`plan/sync_order`). Until a replica has its new primary's data,
+    it rejects reads and its elections are turned off. `skip_delay` shortens that time by turning off the
+    primary's sync delay. Pass it only for a Ready cluster.
 
     Replica migration is turned off on the nodes that could change shards on their own. It stays off until the
     caller reverts these nodes.
@@ -317,8 +317,8 @@ async def move_replicas(
     # In each call of `borrow` below, True turns the named feature off.
     await boost.borrow(migrants, migration=True)
     moved: set[str] = set()
-    steps_by_primary = group_pairs((step.primary, step) for step in steps)
-    for primary, group in steps_by_primary.items():
+    for group in sync_batches(steps):
+        primary = group[0].primary
         names = [step.node for step in group]
         moved.update(names)
         # If a drained primary still has replicas, they follow it to its new primary.

@@ -17,21 +17,24 @@ from itertools import chain
 from math import inf
 
 from clusterboot.base.causes import Cause
+from clusterboot.base.slots import union
 from clusterboot.base.wording import duration, join_few
 from clusterboot.core.control.write_disks import persist, read_persistence
 from clusterboot.core.goal.examine import Goal
-from clusterboot.core.nodes.data_files import Persistence
+from clusterboot.core.nodes.data_files import REWRITE_AOF, Persistence, with_deletion_advice
 from clusterboot.core.nodes.parsing import parse_fields
 from clusterboot.core.nodes.views import View, group_pairs
 from clusterboot.core.observe.look import end_of_waiting, look_at
+from clusterboot.core.plan.steps import MoveSlots
 from clusterboot.core.results import StopReport
 from clusterboot.core.safety.leaving import addressed_entries, shared_command_refusals
 from clusterboot.core.up.request import StopCommand
-from clusterboot.core.up.run import Run, Work, poll_goal
+from clusterboot.core.up.run import Run, Work, forecast_for, poll_goal
 from clusterboot.errors import Exit, Kind, NodeFailed, Problem, node_problem, raise_problems, warning
 from clusterboot.events import Note, Phase
 from clusterboot.topology import Node
 from clusterboot.wire.ask import POLL_SECONDS, Asker, now
+from clusterboot.wire.permissions import queued_permission_problem
 
 # Max seconds for a server to exit after its command, which may only have sent a signal.
 _EXIT_SECONDS = 10.0
@@ -80,6 +83,25 @@ class RetiredServers:
         members = resolved(run.members.listed.nodes)
         raise_problems(shared_command_refusals(self._command.argv, retiring, members))
         run.warn(_occupied_warning(name) for name in run.members.leaving.occupied if name in self._nodes)
+
+    async def missing_permissions(self, goal: Goal) -> list[Problem]:
+        """Return a problem for each server that could not be stopped, because its AOF would keep its keys.
+
+        The AOF of a drained shard needs no rewrite, because it has logged the removal of each key.
+        """
+        run = self._run
+        views = goal.views
+        with_aof = [view for view in views.only({*chain(*self._due_groups())}).values() if _logs_keys(view)]
+        if not with_aof:
+            return []
+        steps = forecast_for(run, goal).steps
+        moves = [step for step in steps if isinstance(step, MoveSlots)]
+        problems = []
+        for view in with_aof:
+            sent = union(step.slots for step in moves if step.node in views.shard_of(view))
+            if views.primary_of(view).me.slots - sent:
+                problems.append(await queued_permission_problem(run.fleet, view.name, (REWRITE_AOF,)))
+        return [problem for problem in problems if problem]
 
     def next_work(self) -> Work | None:
         """Return the work that stops the servers that an earlier run left running, or None if there are none.
@@ -150,7 +172,7 @@ class RetiredServers:
     ) -> Sequence[Problem]:
         """Empty and stop the servers that share a command line, and return what went wrong."""
         run = self._run
-        writes = (_empty_disk(run.fleet, name, disks.get(name)) for name in names)
+        writes = (_empty_disk(run, name, disks.get(name)) for name in names)
         disk_problems = await asyncio.gather(*writes)
         if any(disk_problems):
             return [problem for problem in disk_problems if problem]
@@ -181,8 +203,13 @@ class RetiredServers:
         return problems
 
 
-async def _empty_disk(fleet: Asker, name: str, disk: Persistence | None) -> Problem | None:
+def _logs_keys(view: View) -> bool:
+    return view.info.get("aof_enabled") == "1" and view.key_count > 0
+
+
+async def _empty_disk(run: Run, name: str, disk: Persistence | None) -> Problem | None:
     """Empty a server's files, or return why that failed. `disk` is None if an earlier run did the reset."""
+    fleet = run.fleet
     try:
         if disk:
             problems = await persist(fleet, disk, disk.commands_after_reset)
@@ -192,6 +219,10 @@ async def _empty_disk(fleet: Asker, name: str, disk: Persistence | None) -> Prob
                 return _in_use_problem(name)
             disk = await read_persistence(fleet, views[name])
             problems = await persist(fleet, disk, disk.commands_after_earlier_reset)
+        if problems and not disk.has_aof:
+            # No probe shows in advance that SAVE is denied. But dump.rdb is easy to delete after the stop.
+            run.warn(map(with_deletion_advice, problems))
+            return None
     except NodeFailed as failed:
         problems = failed.problems
     problem = next(iter(problems), None)

@@ -104,3 +104,11 @@ def test_a_swap_of_needed_replicas_gets_a_warning_and_no_refusal(shards, require
     _, goal, forecast = planned(world, top, **{"min-replicas-to-write": required})
     assert (len(forecast.steps), goal.refusals) == (2, ())
     assert len(list(stopped_write_warnings(goal.target.places, forecast.steps, goal.views))) == blocked
+
+
+def test_spreading_two_replicas_per_shard_never_stops_writes_that_need_one():
+    world = on_hosts("a1d1g1 b2e2h2 c3f3i3")
+    top = file(world, sorted(world.servers))._replace(replicas=2)
+    _, goal, forecast = planned(world, top, **{"min-replicas-to-write": "1"})
+    assert len(forecast.steps) == 6
+    assert list(stopped_write_warnings(goal.target.places, forecast.steps, goal.views)) == []

@@ -55,11 +55,12 @@ def do(monkeypatch: pytest.MonkeyPatch) -> Do:
     )
 
 
-def test_a_cluster_with_nothing_to_do_costs_as_much_as_without_the_flag() -> None:
+def test_a_cluster_with_nothing_to_do_costs_one_more_query_than_without_the_flag() -> None:
     fleets = serving(), serving()
     for fleet, wanted in zip(fleets, (False, True), strict=True):
         assert rebalance(fleet, 1, rebalance=wanted).result
-    assert fleets[0].sent == fleets[1].sent
+    plain, rebalanced = ([(sent.node, sent.command) for sent in fleet.sent] for fleet in fleets)
+    assert rebalanced == [*plain, *((name, ("INFO", "commandstats")) for name in "ab")]
 
 
 @pytest.mark.parametrize(

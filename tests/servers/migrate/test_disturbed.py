@@ -28,7 +28,7 @@ from tests.servers.migrate.moves import (
     server,
     stopped,
 )
-from tests.servers.pool import finish, read_until
+from tests.servers.pool import finish, problems, read_until
 
 
 def start_over(move, outcome):
@@ -332,3 +332,13 @@ def test_common_mistakes_are_refused_before_any_change(cluster):
     source.ok(2, "ACL", "SETUSER", "default", ">other", "resetpass", ">other")
     assert refusal(source.path, full.path, "--existing", "discard")[0] == "cannot-fence"
     assert (full.keys(), source.ok(0, "SET", "order", "2")) == (1, "OK")
+
+
+def test_the_hint_to_start_over_does_not_repeat_a_command_with_a_password(cluster):
+    move = Move(server(cluster), cluster(1).form())
+    with move.ready("--", "true", "redis://default:s3cret@10.0.0.1") as process:
+        move.target.on_key("z", "SET", "z", 1)
+        outcome = confirm(process)
+    [problem] = problems(outcome)
+    assert problem["hint"].endswith("rerun the same command with '--existing discard' before '--'")
+    assert "s3cret" not in outcome.out + outcome.err

@@ -172,6 +172,22 @@ def test_only_a_target_that_logs_moves_wrongly_rewrites_its_aof(
     assert "BGREWRITEAOF" not in str(nodes.ok(1, "SLOWLOG", "GET", 1000))
 
 
+def test_an_earlier_rewrite_does_not_count_after_a_killed_run(start: Start) -> None:
+    nodes = start(2, kind="redis62", extra=AOF)
+    nodes.ready_up(nodes.file(nodes=nodes.entries(slots=["0-16382", "16383"])))
+    nodes.ok(0, "SET", KEYS[0], "value", "EX", 1000)
+    nodes.ok(1, "BGREWRITEAOF")
+    file = nodes.file(nodes=nodes.entries(slots=["0-3299,3301-16382", "3300,16383"]))
+    assert up_with_signal(file, "MIGRATE", "answered", "--rebalance").exit < 0
+    for index in (1, 0):  # finish the move, so that the rerun has none to do
+        nodes.ok(index, "CLUSTER", "SETSLOT", 3300, "NODE", nodes.id(1))
+    calls = []
+    for _ in range(3):
+        calls.append(nodes.info(1, "commandstats")["cmdstat_bgrewriteaof"].partition(",")[0])
+        nodes.up(file, "--rebalance")
+    assert calls[0] != calls[1] == calls[2]
+
+
 def test_the_next_run_rewrites_the_aof_that_a_killed_run_did_not(start: Start) -> None:
     nodes = start(2, kind="valkey91", extra=PLAIN)
     nodes.ready_up(nodes.file(nodes=nodes.entries(slots=["0-16382", "16383"])))

@@ -14,7 +14,7 @@ from clusterboot.errors import NodeFailed
 from clusterboot.events import MoveProgress
 from tests.harness.asking import failing_rebalance
 from tests.harness.cli import launch
-from tests.harness.servers import AOF, RDB
+from tests.harness.servers import AOF, DELETES_KEYS, RDB
 from tests.servers.acl_users import OPS, allow, for_rebalance
 from tests.servers.conftest import Start
 from tests.servers.disks import (
@@ -70,10 +70,12 @@ def test_a_retired_shard_is_on_the_disks_of_the_target_and_its_replica(
 
 
 @pytest.mark.about("moving")
-def test_only_the_target_saves_and_a_drained_primary_does_not_make_reruns_save(start, server_kind) -> None:
+def test_only_nodes_with_outdated_files_save_and_a_drained_primary_does_not_make_reruns_save(
+    start, server_kind
+) -> None:
     nodes = saved_source(start, server_kind, "10-999")
     nodes.ready_up(layout(nodes, "0-4,1000-16383", "5-9", "10-999"), "--rebalance")
-    assert bgsaves(nodes) == [1, 0, 0]
+    assert bgsaves(nodes) == [1, int(server_kind not in DELETES_KEYS), 0]
     drained = layout(nodes, "0-9,1000-16383", "none", "10-999")
     nodes.ready_up(drained, "--rebalance")
     before = bgsaves(nodes)
@@ -204,6 +206,43 @@ def test_a_resumed_run_saves_again_before_it_empties_the_source(start: Start, se
     assert keys_after_crash(nodes) == [KEYS, 0]
 
 
+@pytest.mark.about("moving")
+def test_a_source_that_keeps_slots_does_not_load_the_moved_keys_again(start: Start, server_kind: str) -> None:
+    nodes = saved_source(start, server_kind, 1)
+    nodes.wait_replicated(1)
+    nodes.ok(2, "SAVE")
+    nodes.up(layout(nodes, "5-16383", "0-4", 1), "--rebalance")
+    assert keys_after_crash(nodes, [0, 1]) == [KEYS // 2] * 2
+    if server_kind not in DELETES_KEYS:
+        assert keys_after_crash(nodes, [2]) == [KEYS // 2]
+
+
+@pytest.mark.about("moving")
+@pytest.mark.parametrize("killed_at", [0, 1], ids=["the target's save", "the source's save"])
+@needs_proc
+def test_a_rerun_with_no_slot_to_move_saves_what_a_killed_run_did_not(start, server_kind, killed_at) -> None:
+    if killed_at and server_kind in DELETES_KEYS:
+        killed_at = 0  # their sources do not save
+    nodes = saved_source(start, server_kind)
+    nodes.up(layout(nodes, "9-16383", "0-8"), "--rebalance")  # so that both have saved after a move before
+    file = layout(nodes, "5-16383", "0-4")
+    slow_down(nodes, killed_at, 10**9)
+    with launch("up", file, "--rebalance") as process:
+        read_until(process, process.stderr, f"saving the keys of n{killed_at}")
+        process.kill()
+    slow_down(nodes, killed_at, 0)
+    for pid in nodes.servers.children(killed_at):
+        os.kill(pid, signal.SIGUSR1)
+    nodes.up(file, "--rebalance")
+    saves = bgsaves(nodes)
+    for index, slot in enumerate((5, 0)):
+        [key] = fill(nodes, index, range(slot, slot + 1), 1)  # overwrites a key, as on a busy cluster
+        nodes.ok(index, "APPEND", key, "x")
+    nodes.up(file, "--rebalance")
+    assert bgsaves(nodes) == saves
+    assert keys_after_crash(nodes) == [KEYS // 2] * 2
+
+
 def test_a_run_also_saves_the_targets_of_the_killed_run_before_it(start: Start, server_kind: str) -> None:
     nodes = saved_source(start, server_kind, "10-999")
     nodes.ok(0, "CONFIG", "SET", "save", "")  # so that the first run leaves it as a killed one would
@@ -276,11 +315,12 @@ def test_a_user_who_lacks_a_rule_gets_a_command_that_saves(start: Start, server_
     nodes = saved_source(start, server_kind)
     allow(nodes, for_rebalance(nodes.kind), without=rule)
     file = layout(nodes, "0-8,10-16383", "9", auth=OPS)
-    [warning] = problems(nodes.ready_up(file, "--rebalance", "-o", "json"), "warnings", "disk-outdated")
-    assert bgsaves(nodes) == [0, 0]
-    nodes.obey(file, warning)
-    nodes.until(lambda: not is_saving(nodes, 0), "it has saved")
-    assert keys_after_crash(nodes, [0]) == [36]
+    warnings = problems(nodes.ready_up(file, "--rebalance", "-o", "json"), "warnings", "disk-outdated")
+    assert ([warning["node"] for warning in warnings], bgsaves(nodes)) == (["n0", "n1"], [0, 0])
+    for warning in warnings:
+        nodes.obey(file, warning)
+    nodes.until(lambda: not (is_saving(nodes, 0) or is_saving(nodes, 1)), "they have saved")
+    assert keys_after_crash(nodes) == [36, 4]
 
 
 def test_the_documented_rules_are_enough_to_save(start: Start, server_kind: str) -> None:

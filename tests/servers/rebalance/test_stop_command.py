@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from tests.harness.servers import AOF
+from tests.harness.servers import AOF, RDB
 from tests.servers.conftest import Start
+from tests.servers.disks import keys_after_crash
 from tests.servers.pool import Nodes, problems
 from tests.servers.rebalance.test_disks import contents, pair, retiring
+from tests.servers.trio import fill, layout
 
 JSON = ("--rebalance", "-o", "json")
 
@@ -53,15 +55,45 @@ def test_a_stopped_server_restarts_empty_and_alone(
 def test_a_server_that_keeps_running_is_reported(start: Start, server_kind: str) -> None:
     nodes = pair(start, server_kind)
     file = retiring(nodes)
-    nodes.ok(1, "ACL", "SETUSER", "default", "-save")
-    for _ in range(2):
-        assert nodes.up(file, *JSON, *kill(nodes), exit=5).codes() == ["disk-outdated"]
-    nodes.ok(1, "ACL", "SETUSER", "default", "+save")
     for program, text in (("false", "exit status 1"), ("true", "succeeded, but"), ("sleep", "timed out")):
         [problem] = problems(nodes.up(file, *JSON, "--timeout", "5", "--", program, "{port}", exit=5))
         assert text in problem["message"]
     assert nodes.up(file, *JSON).json()["still_running"] == nodes.addresses[1:]
     assert f"stop this server now: {nodes.addresses[1]}" in nodes.up(file, "--rebalance").out
+
+
+@pytest.mark.about("forming")
+def test_a_server_whose_aof_cannot_be_emptied_is_refused_before_its_reset(start, server_kind) -> None:
+    nodes = pair(start, server_kind, *AOF)
+    file = retiring(nodes)
+    nodes.ok(1, "ACL", "SETUSER", "default", "-bgrewriteaof")
+    assert "no-permission" in warnings(nodes.up(file, *JSON, "--dry-run", *kill(nodes)).json())
+    [problem] = problems(nodes.up(file, *JSON, *kill(nodes), exit=5))
+    assert (problem["code"], nodes.ok(1, "ROLE")[0]) == ("no-permission", "slave")
+    nodes.ok(1, *problem["hint"].splitlines()[-1].replace("'", "").replace('"', "").split())
+    assert "no-permission" not in warnings(nodes.up(file, *JSON, "--dry-run", *kill(nodes)).json())
+    assert "calls=0," in nodes.info(1, "commandstats")["cmdstat_bgrewriteaof"], "a probe runs nothing"
+    nodes.up(file, *JSON, *kill(nodes))
+    assert keys_after_crash(nodes, [1]) == [0]
+
+
+@pytest.mark.about("clusterboot")
+def test_a_drained_server_is_stopped_without_a_rewrite(start: Start, server_kind: str) -> None:
+    nodes = start(2, kind=server_kind, extra=AOF)
+    nodes.up(layout(nodes, "10-16383", "0-9"))
+    fill(nodes, 1, range(10), 20)
+    nodes.ok(1, "ACL", "SETUSER", "default", "-bgrewriteaof")
+    assert nodes.up(retiring(nodes), *JSON, *kill(nodes)).json()["stopped"] == nodes.addresses[1:]
+    assert keys_after_crash(nodes) == [20, 0]
+
+
+@pytest.mark.about("clusterboot")
+def test_a_server_that_rejects_save_is_stopped_with_a_warning(start: Start, server_kind: str) -> None:
+    nodes = pair(start, server_kind, *RDB)
+    nodes.ok(1, "ACL", "SETUSER", "default", "-save")
+    done = nodes.up(retiring(nodes), *JSON, *kill(nodes))
+    [warning] = problems(done, "warnings", "disk-outdated")
+    assert (done.json()["stopped"], "delete its dump.rdb" in warning["hint"]) == (nodes.addresses[1:], True)
 
 
 @pytest.mark.about("clusterboot")

@@ -14,8 +14,10 @@ from clusterboot.resize.moves.claims import clear_stale_flags
 from clusterboot.wire.client import Fleet
 from tests.harness import shards
 from tests.harness.asking import with_views
-from tests.servers.conftest import Take
-from tests.servers.pool import Nodes
+from tests.harness.distance import Distance
+from tests.servers.conftest import Start, Take
+from tests.servers.pool import Nodes, up_with_signal
+from tests.servers.trio import fill, layout
 
 SLOT = 16_000
 
@@ -68,7 +70,7 @@ def _taken_and_kept(nodes: Nodes, *, guarded: bool) -> bool:
 
 
 def _guard(nodes: Nodes) -> None:
-    def hear(fleet: Fleet, views: Views) -> Awaitable[None]:
+    def hear(fleet: Fleet, views: Views) -> Awaitable[bool]:
         source, target, _ = views.values()
         assert LOSES_NEW_SLOTS.affects(target)
         return clear_stale_flags(fleet, source, target, views, lambda name: nullcontext())
@@ -95,3 +97,41 @@ def test_a_target_keeps_what_it_takes_and_its_source_keeps_its_keys(nodes: Take)
         _speaks(three, 2, 1)
         _guard(three)
         assert three.ok(0, "GET", key) == "value"
+
+
+@pytest.mark.long
+def test_with_two_primaries_and_a_slow_bus_a_slot_can_move_back_and_forth(start: Start) -> None:
+    two = start(2, kind="redis70", node_timeout=3000)
+    with Distance([f"127.0.0.1:{port + 10_000}" for port in two.ports], seconds=0.6) as slow_bus:
+        for index, address in enumerate(slow_bus.addresses):
+            two.ok(index, "CONFIG", "SET", "cluster-announce-bus-port", address.rpartition(":")[2])
+        two.up(layout(two, "0-8191", "8192-16383"), "--no-boost")
+        fill(two, 0, range(8191, 8192), 50)
+        for last in (8190, 8191) * 5:
+            two.up(layout(two, f"0-{last}", f"{last + 1}-16383"), "--rebalance")
+            assert [two.ok(index, "DBSIZE") for index in range(2)] == ([50, 0] if last == 8191 else [0, 50])
+
+
+def test_with_two_primaries_an_empty_slot_goes_first(start: Start) -> None:
+    two = start(2, kind="redis70")
+    two.up(layout(two, "0-9", "10-16383"))
+    fill(two, 0, range(6, 10), 20)
+    two.reset_slowlog()
+    two.up(layout(two, "0-4", "5-16383"), "--rebalance")
+    sent = [command[1:4] for command in two.changes()[0] if command[0] == "CLUSTER"]
+    assert sent[:2] == [["SETSLOT", "5", "MIGRATING"], ["SETSLOT", "5", "NODE"]]
+    assert sent[2][0] == "MEET"
+
+
+@pytest.mark.parametrize("keys", [0, 10])
+def test_a_run_that_is_killed_after_the_source_has_given_up_its_slot_is_finished(
+    start: Start, keys: int
+) -> None:
+    two = start(2, kind="redis70")
+    two.up(layout(two, "0-9", "10-16383"))
+    fill(two, 0, range(9, 10), keys)
+    file = layout(two, "0-8", "9-16383")
+    assert up_with_signal(file, "CLUSTER MEET", "answered", "--rebalance").exit < 0
+    assert two.why_not_ready() is not None
+    two.up(file, "--rebalance")
+    assert (two.why_not_ready(), two.ok(1, "DBSIZE")) == (None, keys)

@@ -1,4 +1,4 @@
-"""Servers log and replicate a moved key as DEL, so no key moves out of a shard that lacks that command."""
+"""Servers log and replicate a moved key as DEL or UNLINK, so a move needs that command in the shard."""
 
 from __future__ import annotations
 
@@ -78,5 +78,18 @@ def test_the_acl_rule_that_the_hint_advises_does_no_harm(start):
     for index in range(3):
         nodes.ok(index, "ACL", "SETUSER", "default", "-del")
     run("up", layout(nodes, "5-16383", "0-4", 1, auth=auth), "--rebalance")
+    nodes.wait_replicated(1)
+    assert keys_after_crash(nodes) == [KEYS // 2] * 3
+
+
+@pytest.mark.parametrize("lacking", [0, 1, 2], ids=["target", "source", "replica"])
+def test_valkey_copies_slots_if_a_node_lacks_unlink(start, lacking):
+    no_unlink = ("--rename-command", "UNLINK", "")
+    nodes = start(3, kind="valkey91", extra=lambda index: (*QUICK, *AOF, *no_unlink * (index == lacking)))
+    nodes.ready_up(layout(nodes, "10-16383", "0-9", 1))
+    fill(nodes, 1, range(10), KEYS)
+    file = layout(nodes, "5-16383", "0-4", 1)
+    assert f"n{lacking} lacks UNLINK" in nodes.up(file, "--rebalance", "--dry-run").out
+    nodes.up(file, "--rebalance")
     nodes.wait_replicated(1)
     assert keys_after_crash(nodes) == [KEYS // 2] * 3
