@@ -7,13 +7,16 @@ not change the count.
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
 
 from clusterboot.base.causes import Cause
 from clusterboot.base.slots import Slots
 from clusterboot.core.keys.compare_values import has_same_value, small_equal_keys
+from clusterboot.core.keys.key_copies import read_statistics
 from clusterboot.core.keys.node_keys import ask_per_key, count_keys_by_db, iter_keys, visible_counts
+from clusterboot.core.nodes.removed_keys import may_be_new_writes
 from clusterboot.core.nodes.replication_history import bytes_ahead_of_replica
 from clusterboot.core.nodes.views import KeyDifference, View, Views
 from clusterboot.core.nodes.waiting_replicas import (
@@ -24,11 +27,18 @@ from clusterboot.core.nodes.waiting_replicas import (
 )
 from clusterboot.errors import NodeFailed
 from clusterboot.wire.ask import Asker, ask_or_raise, now, with_distance
+from clusterboot.wire.node_commands import acl_probes
+from clusterboot.wire.permissions import missing_permissions
 
 # Max seconds for a comparison if the full sync could start at any moment.
 _QUICK_COMPARE_SECONDS = 1.0
 # The fraction of the remaining time that the comparisons for a shard may use.
 _TIME_SHARE = 0.6
+# The commands that every comparison needs.
+_COMMANDS = (
+    *("CLUSTER COUNTKEYSINSLOT", "CLUSTER GETKEYSINSLOT"),
+    *("READONLY", "ASKING", "EXISTS", "MEMORY USAGE", "DUMP"),
+)
 
 
 async def with_replica_diffs(fleet: Asker, views: Views, until: float) -> Views:
@@ -52,7 +62,10 @@ async def with_replica_diffs(fleet: Asker, views: Views, until: float) -> Views:
             else:
                 difference_to_newest = await _compare(fleet, replica, newest, budget_end)
                 covered = difference_to_newest.harmless
-            difference = difference._replace(covered_by_newest=covered)
+            difference = difference._replace(
+                covered_by_newest=covered,
+                may_be_new_writes=await _may_be_new_writes(fleet, difference, replica, source, views),
+            )
             return replace(replica, difference=difference)
 
         # Compare one replica at a time, because all comparisons query the same source and newest replica.
@@ -69,6 +82,16 @@ async def with_replica_diffs(fleet: Asker, views: Views, until: float) -> Views:
     return views.with_views({view.name: view for shard in shards for view in shard})
 
 
+async def _may_be_new_writes(
+    fleet: Asker, difference: KeyDifference, replica: View, source: View, views: Views
+) -> bool:
+    """Whether the source's statistics fit the idea that its clients have caused the `difference`."""
+    if has_syncs_on_hold(source) and (difference.missing or difference.changed):
+        with suppress(NodeFailed):
+            return may_be_new_writes(difference, replica, source, await read_statistics(fleet, source), views)
+    return False
+
+
 async def _compare(fleet: Asker, replica: View, other: View, budget_end: float) -> KeyDifference:
     """Count the keys of `replica` that are missing on `other`, and those that have a different value there.
 
@@ -82,9 +105,25 @@ async def _compare(fleet: Asker, replica: View, other: View, budget_end: float) 
                 await comparison.run()
     except NodeFailed as failed:
         problem = failed.problems[0]
+        if problem.cause is Cause.NO_PERMISSION:
+            grants = await _all_grants(fleet, (replica, other)) or problem.extra_lines
+            return comparison.result._replace(error=problem.message, grants=grants)
         down = problem.cause is Cause.CLUSTER_DOWN
         return comparison.result._replace(error=problem.message, cluster_down=down)
     return comparison.result
+
+
+async def _all_grants(fleet: Asker, views: Sequence[View]) -> tuple[str, ...]:
+    """Return the ACL lines with all rules that a comparison lacks, so that no later look names more."""
+    commands = list(_COMMANDS)
+    if any(view.databases.keys() - {0} for view in views):
+        commands.append("SELECT")
+    probes = [(view.name, probe) for view in views for probe in acl_probes(*commands)]
+    try:
+        problems = await missing_permissions(fleet, (), probes)
+    except NodeFailed:
+        return ()
+    return tuple(line for problem in problems for line in problem.extra_lines)
 
 
 class _Comparison:

@@ -99,7 +99,7 @@ async def _with_lost_keys(fleet: Asker, view: View, source: View, slots: list[in
     pairs = list(zip(counts, source_counts, strict=True))
     missing = sum(max(0, count - source_count) for count, source_count in pairs)
     extra = sum(max(0, source_count - count) for count, source_count in pairs)
-    stats = parse_fields(*await fleet.ask(source.name, ("INFO",), COMMAND_STATS))
+    stats = await read_statistics(fleet, source)
     if were_removed(missing, view, source, stats, views):
         return view
     # Clients may still be the cause. `harmless` is only a first guess, which a sample of the keys has to
@@ -117,6 +117,11 @@ async def _with_lost_keys(fleet: Asker, view: View, source: View, slots: list[in
         # it loads its data, but a replica keeps them.
         missing = 0
     return replace(view, shard_keys=missing)
+
+
+async def read_statistics(fleet: Asker, view: View) -> dict[str, str]:
+    """Return the fields of a node's INFO and INFO commandstats. Raises NodeFailed if it does not answer."""
+    return parse_fields(*await fleet.ask(view.name, ("INFO",), COMMAND_STATS))
 
 
 def _keys_with_ttl(view: View) -> int:

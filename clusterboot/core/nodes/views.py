@@ -117,8 +117,11 @@ class KeyDifference(NamedTuple):
     complete: bool = False
     error: str = ""  # the error from a node that ended the comparison early
     cluster_down: bool = False  # whether that error only said that the cluster is down
+    grants: tuple[str, ...] = ()  # if that error was a denied command, the ACL lines that allow a comparison
     # Whether the shard's newest out-of-sync replica has all the data that this replica has.
     covered_by_newest: bool = True
+    # Whether clients may have caused all of this since the source loaded its AOF. That is never proven.
+    may_be_new_writes: bool = False
 
     @property
     def harmless(self) -> bool:

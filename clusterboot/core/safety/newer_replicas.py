@@ -3,6 +3,10 @@
 A replica is promoted only if it has every write that any other node in its shard has. Clients may still write
 to the old primary until the promotion. So the replica's own full syncs are put on hold as well. That keeps
 the old primary from syncing and losing those writes before the next look finds them.
+
+A primary that has restarted from its AOF and taken writes also differs from its replicas. A promotion or a
+merge would then bring back the keys that clients have deleted. So the first step is to release the hold, if
+the operator knows that the AOF was complete.
 """
 
 from __future__ import annotations
@@ -32,7 +36,7 @@ from clusterboot.core.nodes.waiting_replicas import (
     waiting_replicas,
 )
 from clusterboot.core.safety import held_syncs
-from clusterboot.errors import Lasting, Problem, Remedy, Urgency, refusal
+from clusterboot.errors import SKIP_REST, Lasting, Problem, Remedy, Urgency, join_steps, refusal
 
 # Unlike other refusals, these problems hide nothing.
 urgent_problem = partial(refusal, urgency=Urgency.KEYS_IN_DANGER, hides=frozenset())
@@ -97,6 +101,12 @@ class _Shard(NamedTuple):
         return not (started_empty or is_newer_than(self.best, self.source))
 
     @property
+    def unexplained(self) -> list[View]:
+        """The replicas at risk, except those whose whole difference may come from the source's new writes."""
+        differences = ((replica, replica.difference or KeyDifference()) for replica in self.at_risk)
+        return [replica for replica, found in differences if not (found.complete and found.may_be_new_writes)]
+
+    @property
     def has_sync_begun(self) -> bool:
         """Whether a replica at risk is receiving a full sync, which a hold no longer delays."""
         return any(replica.is_receiving_sync for replica in self.at_risk)
@@ -134,8 +144,31 @@ def _most_urgent_problem(shards: Sequence[_Shard], views: Views) -> Problem:
     if emptied:
         return _emptied_problem(emptied, views)
     if promotable := [shard for shard in shards if shard.promotable]:
-        return _newer_data_problem(promotable, _promote_best_remedy(promotable))
-    return _unpromotable_problem(shards, views)
+        problem = _newer_data_problem(promotable, _promote_best_remedy(promotable))
+    else:
+        problem = _unpromotable_problem(shards, views)
+    if written := [shard for shard in shards if not shard.unexplained]:
+        steps = join_steps(_release_step(written, views), problem.server_steps or "")
+        return problem._replace(server_steps=steps)
+    return problem
+
+
+def _release_step(shards: Sequence[_Shard], views: Views) -> str:
+    """Return the step for primaries that have lost nothing. Only the operator can know which those are."""
+    primaries = join_words([shard.source.name for shard in shards])
+    which = primaries if len(shards) == 1 else f"any of {primaries}"
+    replicas = [replica for shard in shards for replica in shard.at_risk]
+    unsaved = [replica.name for replica in replicas if replica.info.get("aof_enabled") != "1"]
+    after_save = f" (run SAVE on {join_words(unsaved)} first)" if unsaved else ""
+    step = (
+        f"if {which} started from its own latest AOF (not restored, repaired, or truncated according to its "
+        f"log), copy the data directory of its replicas to a safe place{after_save}. Then release the hold "
+        f"with the line that names it, and {SKIP_REST}:"
+    )
+    for shard in shards:  # one line for each, because the answer may differ
+        for line in held_syncs.release_lines(views.only({view.name for view in shard.members})):
+            step += f"\n  {line}"
+    return step
 
 
 def _hold_remedy(shards: Sequence[_Shard]) -> Remedy:
@@ -165,17 +198,27 @@ def _shards_at_risk(views: Views) -> list[_Shard]:
 def _unpromotable_problem(shards: Sequence[_Shard], views: Views) -> Problem:
     """Return the problem of shards in which no replica is known to have all writes."""
     at_risk = [replica for shard in shards for replica in shard.at_risk]
+    if grants := [line for replica in at_risk if replica.difference for line in replica.difference.grants]:
+        return _newer_data_problem(shards, _grant_remedy(grants))
     if unreadable := [replica for replica in at_risk if rejects_reads(replica)]:
         return _newer_data_problem(shards, _allow_reads_remedy(unreadable))
     unfinished = []
     for shard in shards:
-        if all(_comparison_timed_out(replica) for replica in shard.at_risk):
+        if shard.unexplained and all(_comparison_timed_out(replica) for replica in shard.unexplained):
             unfinished.append(shard)
     if unfinished:
         hint = "allow more time to compare all keys:"
         return _newer_data_problem(unfinished, {"hint": hint, "commands": (f"{STATUS} --timeout 3000",)})
     names = [replica.name for replica in at_risk]
     return _newer_data_problem(shards, held_syncs.detach_remedy(names, views))
+
+
+def _grant_remedy(lines: Sequence[str]) -> Remedy:
+    hint = (
+        "keep the hold, and allow the keys to be compared. Run this as an administrator on every node, then "
+        f"{RERUN_STATUS}:"
+    )
+    return {"hint": hint, "extra_lines": tuple(dict.fromkeys(lines))}
 
 
 def _allow_reads_remedy(replicas: Sequence[View]) -> Remedy:
@@ -226,7 +269,9 @@ def _is_at_risk(replica: View, source: View) -> bool:
 def _comparison_timed_out(replica: View) -> bool:
     """Whether the comparison of a replica's keys ran out of time before it found any key at risk."""
     difference = replica.difference
-    return difference is not None and not (difference.missing or difference.changed or difference.error)
+    if difference is None or difference.error:
+        return False
+    return difference.may_be_new_writes or not (difference.missing or difference.changed)
 
 
 def _unheld_members(shards: Sequence[_Shard]) -> list[View]:

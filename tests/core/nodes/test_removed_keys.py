@@ -6,8 +6,8 @@ from dataclasses import replace
 
 import pytest
 
-from clusterboot.core.nodes.removed_keys import were_removed
-from clusterboot.core.nodes.views import Views
+from clusterboot.core.nodes.removed_keys import may_be_new_writes, were_removed
+from clusterboot.core.nodes.views import KeyDifference, Views
 from tests.core.goal.live_clusters import running
 from tests.models.world import slots
 
@@ -121,3 +121,26 @@ def test_nor_does_a_primary_that_got_slots_without_their_keys():
     own_line = views["p1"].me._replace(slots=slots("0-10922"))
     views["p1"] = replace(views["p1"], peers=(own_line,))
     assert not is_explained(Views(views), ENOUGH)
+
+
+DELETED = KeyDifference(compared=1000, missing=100, complete=True)
+UPDATED = KeyDifference(compared=100, changed=100, complete=True)
+STARTED_FIRST = FROM_AOF | {"uptime_in_seconds": "600"}
+
+
+@pytest.mark.parametrize(
+    ("difference", "primary", "stats", "is_possible"),
+    [
+        pytest.param(DELETED, FROM_AOF, ENOUGH, True, id="deletions"),
+        pytest.param(UPDATED, FROM_AOF, CHANGED, True, id="updates"),
+        pytest.param(UPDATED, FROM_AOF, {"rdb_changes_since_last_save": "99"}, False, id="too few writes"),
+        pytest.param(UPDATED, FROM_RDB, CHANGED, False, id="an RDB file"),
+        pytest.param(UPDATED, FROM_AOF | {"aof_base_size": "0"}, CHANGED, False, id="no AOF was found"),
+        pytest.param(DELETED, STARTED_FIRST, ONE_DEL, False, id="a truncated AOF"),
+        pytest.param(DELETED, FROM_AOF, ENOUGH | {"cmdstat_flushall": "calls=1"}, False, id="a flush"),
+        pytest.param(DELETED._replace(compared=110), FROM_AOF, ENOUGH, False, id="another shard's AOF"),
+    ],
+)
+def test_clients_explain_a_difference_only_after_a_start_from_an_aof(difference, primary, stats, is_possible):
+    views = views_of(shard(primary, REBOOTED))
+    assert may_be_new_writes(difference, views["p1-1"], views["p1"], stats, views) == is_possible

@@ -254,3 +254,35 @@ def test_status_waits_only_once_the_sync_is_fully_sent(is_receiving, is_forked, 
     [problem] = newer_replica_problems(views)
     assert (problem.code, problem.lasting) == ("replica-newer", lasting)
     assert (on("a", "CLIENT KILL TYPE replica") in problem.commands) == (is_receiving == "1")
+
+
+NEW_WRITES = KeyDifference(9, missing=3, complete=True, may_be_new_writes=True)
+
+
+@pytest.mark.parametrize("difference", [NEW_WRITES, NEW_WRITES._replace(changed=1)], ids=["promote", "merge"])
+def test_if_new_writes_may_explain_a_difference_the_operator_may_release_the_hold(difference):
+    [problem] = newer_replica_problems(held(waiting(difference, WRITTEN, {"aof_enabled": "1"})))
+    condition, line, *_ = problem.server_steps.splitlines()
+    assert condition.startswith("if a started from its own latest AOF")
+    assert "copy the data directory of its replicas to a safe place. Then release" in condition
+    assert "--node a " in line
+    assert line.endswith(RELEASE)
+    assert RELEASE not in str(problem.commands), "no script may release it"
+
+
+def test_a_replica_without_an_aof_is_saved_before_its_directory_is_copied():
+    [problem] = newer_replica_problems(held(waiting(NEW_WRITES, WRITTEN)))
+    assert "(run SAVE on A first)" in problem.server_steps
+
+
+def test_new_writes_count_only_after_a_whole_comparison():
+    [problem] = newer_replica_problems(held(waiting(NEW_WRITES._replace(complete=False), WRITTEN)))
+    assert (problem.server_steps, problem.commands) == (None, ("clusterboot status TOPOLOGY --timeout 3000",))
+
+
+def test_a_denied_comparison_leads_to_the_hold_and_then_to_the_permission():
+    views = waiting(KeyDifference(error="NOPERM.", grants=("ACL SETUSER cb +readonly",)), WRITTEN)
+    [problem] = newer_replica_problems(views)
+    assert HOLD in problem.commands[0]
+    [problem] = newer_replica_problems(held(views))
+    assert (problem.server_steps, problem.extra_lines) == (None, ("ACL SETUSER cb +readonly",))

@@ -102,6 +102,7 @@ class World:
         self.overlooked: Versions = {}  # in files that running servers have not loaded
         self.retire: defaultdict[Cluster, list[str]] = defaultdict(list)
         self.lost_disks: set[int] = set()
+        self.restored: set[int] = set()  # servers that the operator has started from an older AOF
         # Servers that exit on startup, each with the repair that its log asks for.
         self.repairs: dict[int, Callable[[], object]] = {}
         self.binaries: dict[int, str] = {}

@@ -382,6 +382,32 @@ def _machines_gone_during_a_hold(world: World) -> str:
     return f"{world.addresses_of(primaries)} are gone, syncs are on hold, and their replicas have taken over"
 
 
+def _power_back_with_clients(world: World, *, old_aof: bool = False) -> str:
+    """All servers start as the manual says, and the application reconnects before anybody runs `status`."""
+    everyone, shards = range(world.setup.size), world.shards()
+    primary = shards[1][0]
+    home, backup = world.servers.home(primary), world.servers.folder / "backup"
+    with world.writing:
+        if old_aof:
+            world.settle()
+            shutil.copytree(home, backup, ignore=shutil.ignore_patterns("log", "nodes.conf"))
+            world.write(world.clusters[0], [f"key:more{number}" for number in range(30)])
+        world.settle()
+        _kill(world, everyone)
+        if old_aof:
+            shutil.copytree(backup, home, dirs_exist_ok=True)
+            world.restored.add(primary)
+        for index in everyone:
+            world.start(index, ("--repl-diskless-sync", "yes", "--repl-diskless-sync-delay", "3600"))
+        infos = [partial(world.servers.call, shard[0], "CLUSTER", "INFO") for shard in shards]
+        wait_until(lambda: all("cluster_state:ok" in info() for info in infos), "the primaries serve")
+        _write_more(world, new=False)
+        world.delete(90)
+        # With these calls, which delete nothing, no reply tells the old AOF from the latest.
+        world.ask_owners(world.clusters[0], [("DEL", f"key:none{number}") for number in range(300)])
+    return f"all came back with syncs on hold ({world.addresses_of(world.restored)} with an old AOF)"
+
+
 _AOF, _RDB = Setup(), Setup("rdb")
 CASES = {
     "appendonly-switched-on": Scenario(_RDB, [_switched_to_aof], exact=True),
@@ -412,6 +438,10 @@ CASES = {
     "deleted-keys-come-back-aof": Scenario(_AOF, [_failover], exact=True, ordinary=True),
     "new-owner-restarts-empty": Scenario(_AOF, [_new_owner_restarts_empty], exact=True),
     "machines-gone-during-a-hold": Scenario(_AOF, [_machines_gone_during_a_hold], exact=True, ordinary=True),
+    "power-back-with-clients": Scenario(
+        Setup(writes=True), [_power_back_with_clients], exact=True, ordinary=True
+    ),
+    "power-back-with-an-old-aof": Scenario(_AOF, [partial(_power_back_with_clients, old_aof=True)]),
 }
 # Disasters happen in this order: those that need a working cluster first, and the most urgent one last.
 _RANDOM = (

@@ -287,6 +287,8 @@ class Person:
         sentence, _, below = step.partition("\n")
         named = self.named(sentence)
         stop = "skip the remaining steps" in sentence
+        if "started from its own latest AOF" in sentence:
+            return self.release_intact(below.splitlines())
         if "repair the network" in sentence:
             cut = any(index in world.cut and world.runs(index) for index in named) or "between" in sentence
             world.heal() if cut else None
@@ -312,6 +314,16 @@ class Person:
         else:
             return self._other_step(sentence, below.strip(), named) and stop
         return False
+
+    def release_intact(self, lines: Sequence[str]) -> bool:
+        """Run the lines for the shards that have their latest AOFs; return whether there were any.
+
+        The robot makes no copy of the replicas' data, so a key that the release loses counts as lost.
+        """
+        intact = [line.strip() for line in lines if not self.world.restored & {*self.named(line)}]
+        for line in intact:
+            self.type(line)
+        return bool(intact)
 
     def follow_explanation(self, step: str) -> bool:
         """Follow `explain` if a step refers to it for servers that once held data; return whether it does."""

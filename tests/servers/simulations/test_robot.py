@@ -26,6 +26,8 @@ SHORT = {
     "delslots-on-two-primaries": "redis810",
     "machines-gone-during-a-hold": "redis70",
     "new-owner-restarts-empty": "valkey91",
+    "power-back-with-clients": "redis70",
+    "power-back-with-an-old-aof": "redis810",
 }
 
 pytestmark = pytest.mark.server

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shlex
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 from secrets import token_hex
@@ -267,3 +268,26 @@ def test_two_clusters_that_were_merged_get_all_their_keys_back(start: Start, kin
     for file, members, values in reversed(clusters):
         nodes.follow(file)
         assert lost(nodes, values, members) == []
+
+
+def test_one_acl_line_lets_status_compare_keys_after_a_power_failure(start: Start) -> None:
+    user = ("--user", "cb", "on", ">pw", "-@all", "+info", "+cluster|info", "+cluster|nodes", "+config|get")
+    nodes = start(2, kind="redis70", extra=(*ON_DISK, *user))
+    nodes.ready_up(nodes.file(replicas=1))
+    write(nodes, 0, {"key": "value"})
+    nodes.wait_replicated(0)
+    nodes.ok(0, "CONFIG", "SET", DELAY, 3600)
+    nodes.until(lambda: nodes.info(1, "persistence")["aof_base_size"] != "0", "the replica has an AOF")
+    nodes.servers.kill(1)
+    nodes.servers.restart(1)
+    nodes.ok(1, "CONFIG", "SET", DELAY, 3600)
+    file = nodes.file("cb.yaml", replicas=1, auth={"username": "cb", "password_env": "PW"})
+
+    def first_reason() -> Mapping[str, str]:
+        return problems(run("status", file, "-o", "json", env={"PW": "pw"}, exit=4), "reasons")[0]
+
+    nodes.until(lambda: "ACL SETUSER" in first_reason()["hint"], "the hint names the permissions")
+    line = first_reason()["hint"].splitlines()[-1]
+    for index in range(2):
+        nodes.ok(index, *shlex.split(line))
+    assert first_reason()["code"] == "copies-held"
