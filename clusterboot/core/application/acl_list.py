@@ -9,6 +9,7 @@ A user may do whatever its main rules, one of its selectors (in parentheses) or 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from hashlib import sha256
 from itertools import chain, combinations
 from typing import NamedTuple
 
@@ -47,6 +48,11 @@ class User(NamedTuple):
                 if isinstance(rule, str) and rule[0] in signs:
                     granted.add(rule)
         return granted
+
+    def rejects(self, password: bytes) -> bool:
+        """Whether the user has passwords, and `password` is none of them."""
+        accepted = {ANY_LOGIN, f"#{sha256(password).hexdigest()}"}
+        return bool(self.passwords) and not self.unknown and not self.passwords & accepted
 
     def __repr__(self) -> str:
         return f"User(enabled={self.enabled})"

@@ -1,4 +1,4 @@
-"""Finds the primaries that take no writes because they are full or paused. Pure.
+"""Finds the nodes that take no writes because they are full or paused. Pure.
 
 `Judge` checks for neither, because `up` must not wait for them: it may have to move slots off a full node,
 and a pause may last for hours. Once its work is done, `up` reports them.
@@ -12,25 +12,19 @@ from clusterboot.base.command_lines import REBALANCE, call_line
 from clusterboot.base.wording import duration, with_verb
 from clusterboot.core.diagnosis.verdict import Verdict
 from clusterboot.core.nodes.memory import is_full
-from clusterboot.core.nodes.views import View, Views
+from clusterboot.core.nodes.views import Views
 from clusterboot.errors import Kind, Lasting, Problem, not_ready
 
 
-def blocks_writes(view: View) -> bool:
-    """Whether `blocked_write_problems` reports a node."""
-    return is_full(view) or view.is_left_paused
-
-
 def blocked_write_problems(views: Views) -> Iterator[Problem]:
-    """Yield a problem for the primaries whose memory is full, and one for those that are left paused."""
+    """Yield a problem for the primaries whose memory is full, and one for the nodes that are left paused."""
     if full := [name for name, view in views.items() if is_full(view)]:
         yield _full_problem(full)
-    if paused := [view for view in views.values() if view.is_left_paused]:
-        yield _paused_problem(paused)
+    yield from pause_problems(views)
 
 
 def with_blocked_writes(verdict: Verdict, views: Views) -> Verdict:
-    """Return the verdict, changed to not Ready if any primary is full or left paused."""
+    """Return the verdict, changed to not Ready if any primary is full or any node is left paused."""
     reasons = tuple(blocked_write_problems(views))
     is_still_ready = verdict.ready and not reasons
     return verdict._replace(ready=is_still_ready, reasons=(*verdict.reasons, *reasons))
@@ -51,12 +45,19 @@ def _full_problem(names: Sequence[str]) -> Problem:
     )
 
 
-def _paused_problem(paused: Sequence[View]) -> Problem:
+def pause_problems(views: Views) -> Iterator[Problem]:
+    """Yield one problem for the nodes that are left paused, if there are any."""
+    paused = [view for view in views.values() if view.is_left_paused]
+    if not paused:
+        return
     names = [view.name for view in paused]
     longest = duration(max(view.seconds_paused for view in paused))
-    return not_ready(
+    message = f"{with_verb(names, 'has')} paused all writes for another {longest} (CLIENT PAUSE)."
+    if any(view.me.is_replica for view in paused):
+        message += " A paused replica applies no writes, and loses them if it is elected."
+    yield not_ready(
         "writes-refused",
-        f"{with_verb(names, 'has')} paused all writes for another {longest} (CLIENT PAUSE).",
+        message,
         names[0],
         hint="unless somebody still needs the pause, end it:",
         commands=(call_line(names, "CLIENT UNPAUSE"),),

@@ -17,8 +17,8 @@ from typing import Literal, NamedTuple
 from clusterboot.base.causes import Cause
 from clusterboot.base.slots import ALL_SLOTS, NO_SLOTS, Slots, union
 from clusterboot.base.wording import count_of, inflect, join_words, with_verb
-from clusterboot.core.nodes.memory import is_full
-from clusterboot.core.nodes.views import View, Views
+from clusterboot.core.nodes.views import Views
+from clusterboot.core.nodes.writes import takes_no_writes
 from clusterboot.errors import Kind, Lasting, Problem, Urgency
 
 Level = Literal["ok", "warning", "critical", "unknown"]
@@ -85,7 +85,7 @@ def service_of(
         noun = "slot" if len(unserved) == 1 else "slots"
         summary = f"{len(unserved):,} {noun} not served"
         return Service("critical", summary, nodes=_owners(unserved, views, ids))
-    refusing = [view.name for view in serving if refuses_writes(view)]
+    refusing = [view.name for view in serving if takes_no_writes(view)]
     if refusing:
         return Service("critical", f"{with_verb(refusing, 'refuses')} writes", nodes=refusing)
     if missing:
@@ -102,11 +102,6 @@ def _what_all_did(away: Mapping[str, Problem]) -> str:
     phrases = [count_of(count, *symptom) for symptom, count in counts.most_common()]
     all_did_the_same = len(phrases) == 1 and len(away) > 2
     return f": all {phrases[0]}" if all_did_the_same else f": {join_words(phrases)}"
-
-
-def refuses_writes(primary: View) -> bool:
-    """Whether a primary takes no writes: it lacks replicas, memory or a working disk, or is paused."""
-    return primary.lacks_replicas or is_full(primary) or not primary.writable or primary.is_left_paused
 
 
 def _maybe_served(views: Views, cause_by_id: Mapping[str, Cause]) -> Slots:

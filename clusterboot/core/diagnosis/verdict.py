@@ -15,8 +15,8 @@ from typing import NamedTuple
 
 from clusterboot.base.causes import Cause
 from clusterboot.base.slots import SLOT_COUNT, Slots, union
-from clusterboot.core.nodes.memory import is_full
 from clusterboot.core.nodes.views import Peer, View, Views
+from clusterboot.core.nodes.writes import takes_no_writes
 from clusterboot.core.plan.placement import Placement
 from clusterboot.errors import Problem
 
@@ -100,10 +100,8 @@ def served_slots(views: Views, nodes: Mapping[str, NodeHealth], away: Mapping[st
         return None
     if served and _some_view_is_unseen(views, nodes):
         return None
-    for view in views.values():
-        rejects_writes = not view.writable and not view.me.is_replica
-        if view.lacks_replicas or is_full(view) or view.is_left_paused or rejects_writes:
-            return None  # only reads succeed
+    if any(takes_no_writes(view) for view in views.primaries):
+        return None  # only reads succeed
     for peer in views.lines:
         # A true value in `away` means that the node is silent or not listening.
         dead = "fail" in peer.flags or (away.get(peer.id) and not peer.healthy)

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from clusterboot.base.slots import NO_SLOTS
-from clusterboot.core.diagnosis.health import refuses_writes
 from clusterboot.core.diagnosis.verdict import Verdict
 from clusterboot.core.nodes.memory import memory_and_limit
 from clusterboot.core.nodes.replication_history import was_promoted
 from clusterboot.core.nodes.views import Peer, View, Views
 from clusterboot.core.nodes.waiting_replicas import has_syncs_on_hold
+from clusterboot.core.nodes.writes import takes_no_writes
 from clusterboot.core.plan.placement import Place
 from clusterboot.core.results import NodeRow
 from clusterboot.topology import Node, Topology
@@ -68,11 +68,11 @@ def node_rows(
 
 def _trouble(view: View, views: Views) -> str | None:
     """Return why a node does not do its job, although its cluster_state may be ok."""
-    if not view.me.is_replica:
-        return "no writes" if refuses_writes(view) else None
-    if not view.writable:
+    if view.me.is_replica and not view.writable:
         return "cannot save"
-    if view.in_sync:
+    if takes_no_writes(view):
+        return "no writes"
+    if not view.me.is_replica or view.in_sync:
         return None
     primary = views.primary_of(view)
     is_held = primary is not view and has_syncs_on_hold(primary) and not view.is_receiving_sync

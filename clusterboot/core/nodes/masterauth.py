@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from shlex import quote
 from typing import Any
 
@@ -148,3 +148,28 @@ def masterauth_warnings(primary_of: _Pairs, views: Views, nodes: Iterable[Node])
         message += f"which {inflect('requires', replicas)} a password."
         remedy = _missing_auth_remedy(primary_of, views, nodes)
         yield warning("primary-without-masterauth", message, node=primaries[0], peer=replicas[0], **remedy)
+
+
+def outdated_masterauth_warnings(
+    primary_of: _Pairs, views: Views, nodes: Sequence[Node], is_rejected: Callable[[str, str, str], bool]
+) -> Iterator[Problem]:
+    """Yield a warning about the nodes whose masterauth another node in their shard would reject.
+
+    Links that are open stay logged in, so a changed password shows only after a failover or a broken link.
+    `is_rejected` gets a node, the user that it logs in as, and the node that it would sync from.
+    """
+    after_failover = [(primary, replica) for replica, primary in primary_of.items()]
+    rejected_by_user: dict[str, dict[str, str]] = {}
+    for name, source in (*primary_of.items(), *after_failover):
+        if name in views and source in views:
+            user = views[name].config.get("masteruser", "")
+            if is_rejected(name, user or "default", source):
+                rejected_by_user.setdefault(user, {}).setdefault(name, source)
+    for user, sources in rejected_by_user.items():
+        names = [name for name in views if name in sources]
+        message = (
+            f"masterauth on {join_few(names)} is not a password of the user {user or 'default'}, so "
+            "replication will fail after a failover or a broken link."
+        )
+        remedy = _login_remedy(sources, views, nodes, user=user or None)
+        yield warning("masterauth-outdated", message, node=names[0], peer=sources[names[0]], **remedy)

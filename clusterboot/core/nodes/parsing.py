@@ -97,6 +97,7 @@ _INFO_FIELDS = {
     "aof_last_bgrewrite_status",
     "aof_last_write_status",
     "aof_rewrite_in_progress",
+    "aof_rewrite_scheduled",
     "aof_rewrites",
     # Clients
     "blocked_clients",

@@ -221,17 +221,19 @@ class View:
 
     @property
     def seconds_paused(self) -> int:
-        """For how much longer CLIENT PAUSE holds back writes to its slots. INFO shows that since Valkey 8.1.
+        """For how much longer CLIENT PAUSE holds back its writes. INFO shows that since Valkey 8.1.
 
-        The server's own pauses, in a failover or a slot move, have another reason.
+        A paused replica applies nothing from its primary, although its link stays up. The server's own
+        pauses, in a failover or a slot move, have another reason.
         """
-        if self.info.get("paused_reason") != "client_pause" or not self.me.slots:
+        gets_writes = bool(self.me.slots) or self.me.is_replica
+        if self.info.get("paused_reason") != "client_pause" or not gets_writes:
             return 0
         return to_int(self.info.get("paused_timeout_milliseconds", "")) // 1000
 
     @property
     def is_left_paused(self) -> bool:
-        """Whether writes to its slots are paused for longer than any planned work takes."""
+        """Whether its writes are paused for longer than any planned work takes."""
         return self.seconds_paused > _SHORT_PAUSE_SECONDS
 
     @property

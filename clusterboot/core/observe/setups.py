@@ -11,14 +11,17 @@ from clusterboot.core.application.acl_list import Users, parse_users
 from clusterboot.core.application.settings import COMPARED_SETTINGS, Layout, setting_warnings
 from clusterboot.core.application.shared_files import FILE_SETTINGS, shared_file_warnings
 from clusterboot.core.application.users import user_warnings
+from clusterboot.core.nodes.masterauth import outdated_masterauth_warnings
 from clusterboot.core.nodes.views import View, Views
 from clusterboot.errors import Kind, NodeFailed, Problem, warning
 from clusterboot.topology import Topology
 from clusterboot.wire.ask import Asker, ask_all
 from clusterboot.wire.node_commands import acl_rules_for
 from clusterboot.wire.replies import Command, Rejected, Reply, as_strings, parse_config, slow_reply_problem
+from clusterboot.wire.resp import KEEP_BYTES
 
 ACL_LIST: Command = ("ACL", "LIST")
+_MASTERAUTH: Command = ("CONFIG", "GET", "masterauth")
 _SETTINGS = (*COMPARED_SETTINGS, *FILE_SETTINGS)
 # For each command, what clusterboot cannot compare if a node rejects the command.
 _SUBJECTS = {
@@ -40,21 +43,30 @@ async def setup_warnings(
     async def read(name: str) -> list[Reply]:
         try:
             async with asyncio.timeout_at(until):
-                return await fleet.ask(name, ACL_LIST, *config_queries(views[name]))
+                return await fleet.ask(name, ACL_LIST, _MASTERAUTH, *config_queries(views[name]))
         except TimeoutError as timed_out:
             raise NodeFailed(slow_reply_problem(name)) from timed_out
 
     replies, away = await ask_all(views, read)
     acl_replies = {}
     with_settings = {}
-    for name, [acl_reply, *config_replies] in replies.items():
+    passwords = {}  # views never have them
+    for name, [acl_reply, masterauth_reply, *config_replies] in replies.items():
         acl_replies[name] = acl_reply
+        passwords[name] = parse_config(masterauth_reply).get("masterauth", "")
         config = {**views[name].config, **parse_config(*config_replies)}
         with_settings[name] = replace(views[name], config=config)
     users = users_by_node(acl_replies)
     views = views.with_views(with_settings)
+
+    def is_rejected(name: str, username: str, source: str) -> bool:
+        user = users.get(source, {}).get(username)
+        password = passwords.get(name, "").encode(errors=KEEP_BYTES)
+        return bool(password) and user is not None and user.rejects(password)
+
     warnings = [
         *shared_file_warnings(views),
+        *outdated_masterauth_warnings(layout.primary_of, views, topology.nodes, is_rejected),
         *user_warnings(topology, views, users),
         *setting_warnings(views, layout),
         *rejection_notes(replies),

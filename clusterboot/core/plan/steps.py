@@ -373,10 +373,15 @@ def _epoch_steps(target: Placement, views: Views | None) -> Iterable[SetEpoch]:
 
     SET-CONFIG-EPOCH works only on a node that has epoch 0 and knows no other node. A node without slots that
     joins a live cluster keeps epoch 0, because it must never outrank the existing nodes.
+
+    A node that already has slots gets an epoch only if it founds a larger cluster, as a converted server
+    does. The command is the only trace that tells its start from a member's restart (`observe/survey`).
     """
     views = views or Views()
     is_serving = any(view.state_ok and view.me.slots for view in views.values())
     used_epochs = {view.me.epoch for view in views.values()}
+    owner_ids = {view.id for view in views.values() if view.me.slots}
+    owner_ids |= {line.id for lines in views.outside_lines.values() for line in lines.values() if line.slots}
     epoch_by_name = _outranking_epochs(views)  # these nodes own slots, so the loop below skips them
     replicas = [name for name, place in target.places.items() if place.role != "primary"]
     primaries = [name for name, place in target.places.items() if place.role == "primary"]
@@ -391,7 +396,8 @@ def _epoch_steps(target: Placement, views: Views | None) -> Iterable[SetEpoch]:
         view = views.get(name)
         if view is not None:
             knows_others = len(view.peers) > 1
-            is_too_late = view.me.epoch != 0 or knows_others or bool(view.me.slots)
+            is_founder = owner_ids == {view.id} and len(target.places) > 1
+            is_too_late = view.me.epoch != 0 or knows_others or (bool(view.me.slots) and not is_founder)
             if is_too_late:
                 continue
         while epoch in used_epochs:

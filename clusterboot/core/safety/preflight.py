@@ -14,7 +14,7 @@ from functools import partial
 from clusterboot.base.addresses import BUS_OFFSET, is_loopback_address
 from clusterboot.base.command_lines import REBALANCE, RERUN_STATUS, call_line
 from clusterboot.base.slots import Slots
-from clusterboot.base.wording import join_few, join_words, with_verb
+from clusterboot.base.wording import it_or_them, join_few, join_words, with_verb
 from clusterboot.core.nodes import addressing
 from clusterboot.core.nodes.masterauth import masterauth_refusals, masterauth_warnings
 from clusterboot.core.nodes.versions import (
@@ -251,16 +251,32 @@ def _failed_saves(views: Views) -> Iterator[Problem]:
 
 
 def _failed_aof_rewrites(views: Views) -> Iterator[Problem]:
-    # Such a node still appends to its AOF, and takes writes. The status stays 'err' if the AOF is turned off.
+    # Such a node takes writes. The status stays 'err' if the AOF is turned off.
     with_aof = [view for view in views.values() if view.info.get("aof_enabled") == "1"]
-    if names := [view.name for view in with_aof if shows_failure(view.info, "aof_last_bgrewrite_status")]:
+    failed = [view for view in with_aof if shows_failure(view.info, "aof_last_bgrewrite_status")]
+    remedy = "fix the cause in the server log, usually a full disk or too little memory. Then run:"
+    if names := [view.name for view in failed if _may_await_first_aof(view)]:
+        message = (
+            f"{join_few(names)} may have no AOF yet, because the rewrite that creates it has failed (INFO "
+            "persistence). A restart could lose all keys."
+        )
+        hint = f"do not restart {it_or_them(names)}, but {remedy}"
+        yield warning("not-saved", message, names[0], hint=hint, commands=(call_line(names, "BGREWRITEAOF"),))
+    if names := [view.name for view in failed if not _may_await_first_aof(view)]:
         message = (
             f"the last AOF rewrite failed on {join_few(names)} (INFO persistence), so the AOF may grow until "
             "the disk is full."
         )
-        hint = "fix the cause in the server log, usually a full disk or too little memory. Then run:"
         commands = (call_line(names, "BGREWRITEAOF"),)
-        yield warning("not-saved", message, names[0], hint=hint, commands=commands)
+        yield warning("not-saved", message, names[0], hint=remedy, commands=commands)
+
+
+def _may_await_first_aof(view: View) -> bool:
+    """Whether a failed rewrite may be the first since the AOF was turned on, or since a full sync.
+
+    A server schedules only that rewrite again. While the next attempt runs, INFO cannot tell which it is.
+    """
+    return "1" in (view.info.get("aof_rewrite_scheduled"), view.info.get("aof_rewrite_in_progress"))
 
 
 def _open_slot_warnings(views: Views) -> Iterator[Problem]:

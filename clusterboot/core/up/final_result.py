@@ -11,7 +11,7 @@ from dataclasses import replace
 from clusterboot.base.wording import count_of, duration, join_few
 from clusterboot.core.control.grace import GRACE_SECONDS
 from clusterboot.core.control.revert import Configurator
-from clusterboot.core.diagnosis.blocked_writes import blocks_writes, with_blocked_writes
+from clusterboot.core.diagnosis.blocked_writes import with_blocked_writes
 from clusterboot.core.diagnosis.reasons import with_reasons
 from clusterboot.core.diagnosis.verdict import served_slots
 from clusterboot.core.goal.examine import Goal
@@ -21,6 +21,7 @@ from clusterboot.core.nodes.leftover_settings import borrowed_setting_warnings
 from clusterboot.core.nodes.memory import memory_and_limit
 from clusterboot.core.nodes.parsing import parse_info
 from clusterboot.core.nodes.views import View
+from clusterboot.core.nodes.writes import takes_no_writes
 from clusterboot.core.observe.clone_search import find_clones
 from clusterboot.core.observe.last_check import find_away
 from clusterboot.core.observe.look import look_at
@@ -110,7 +111,7 @@ async def final_result(run: Run, goal: Goal) -> UpResult:
             # The exit status of a refusal would promise that nothing was changed.
             raise error_from(problem._replace(exit=Exit.NODE) for problem in clones)
     result = result_so_far(run, run.initial_plan)
-    blocked = [view.name for view in goal.views.values() if blocks_writes(view)]
+    blocked = [view.name for view in goal.views.values() if takes_no_writes(view)]
     if blocked and not run.mesh_only:
         # The views of these nodes may be old, so check that they still take no writes.
         look = await look_at(run.fleet, blocked)

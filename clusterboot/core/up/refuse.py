@@ -7,12 +7,13 @@ from collections.abc import Collection, Iterable, Mapping
 from clusterboot.core.control.act import command_for
 from clusterboot.core.control.lock import find_other_run
 from clusterboot.core.control.other_run import other_run_warning
+from clusterboot.core.diagnosis.blocked_writes import pause_problems
 from clusterboot.core.diagnosis.priority import beside_other_run, may_come_from_other_run
 from clusterboot.core.goal.examine import Goal
 from clusterboot.core.keys.unserved_keys import keys_elsewhere_problems, unchecked_warnings, unserved_warnings
 from clusterboot.core.nodes.leftover_settings import borrowed_setting_warnings
 from clusterboot.core.observe.fit_nodes import unfit_node_problems
-from clusterboot.core.plan.steps import MoveSlots
+from clusterboot.core.plan.steps import Failover, MoveSlots
 from clusterboot.core.up.run import Run
 from clusterboot.errors import Exit, NodeFailed, Problem, Refused, raise_problems
 from clusterboot.wire.permissions import missing_permissions
@@ -22,6 +23,10 @@ async def check_before_changes(run: Run, goal: Goal) -> None:
     """Raise all problems that block the plan and can be found only by querying nodes. Changes nothing."""
     views = goal.views
     steps = goal.full_plan.steps
+    # A paused node would hold back the permission probes below, and a paused successor lacks writes.
+    handovers = [step for step in steps if isinstance(step, MoveSlots | Failover)]
+    involved = {name for step in handovers for name in (step.node, step.peer)}
+    raise_problems(pause_problems(views.only(involved)))
     lost: Mapping[str, int] = {}  # by primary, the number of keys that clients cannot reach
     count_failure_warnings: Iterable[Problem] = ()  # reported below, and only if nothing blocks the plan
     try:

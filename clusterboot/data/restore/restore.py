@@ -244,10 +244,14 @@ class Restore:
         return writer
 
     async def _check_target(self, views: Views, live_origins: Sequence[Origin] = ()) -> None:
-        """Raise any problem of the target that forbids a restore. `live_origins` only affect a hint."""
+        """Raise any problem of the target that forbids a restore from the files and `live_origins`."""
         session = self._session
         request = self._request
         await refuse_moving_slots(session.fleet, views)
+        # This comes first, because the other checks send write commands, which a paused node holds back.
+        raise_problems(target_checks.unwritable_problems(views))
+        for origin in live_origins:
+            raise_problems([await formats.dump_format_refusal(session.fleet, origin, views)])
         problems: list[Problem | None] = []
         # Check only the first file of each format. Going backward lets the first file overwrite the others.
         file_by_format = {file.format: file for file in reversed(request.files)}
@@ -257,11 +261,7 @@ class Restore:
             is_single_live_source = len(request.live_sources) == 1 and not request.files
             origins_for_hint = live_origins if is_single_live_source else ()
             problems += target_checks.existing_keys_refusals(views, origins_for_hint, session.selection)
-        problems += target_checks.unwritable_problems(views)
-        receivers = target_checks.receivers(views)
-        # Skip the primaries that reject writes, because `unwritable_problems` has just reported them.
-        to_check = [view for view in receivers if view.writable or view.me.is_replica]
-        problems += await failed_save_refusals(session.fleet, to_check)
+        problems += await failed_save_refusals(session.fleet, target_checks.receivers(views))
         restores = [(view.name, ("RESTORE",)) for view in slot_owners(views)]
         problems += await missing_permissions(session.fleet, restores)
         raise_problems(problems)
@@ -280,8 +280,6 @@ class Restore:
             live.fleet.outages.depend_on(origin.view.name for origin in origins)
             for origin in origins:
                 raise_problems([target_checks.same_server_refusal(origin, servers)])
-                unreadable = await formats.dump_format_refusal(self._session.fleet, origin, views)
-                raise_problems([unreadable])
             servers[live.name] = [origin.view for origin in origins]
             all_origins += origins
         return sources, all_origins

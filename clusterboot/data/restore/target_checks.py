@@ -10,7 +10,9 @@ from shlex import quote
 from clusterboot.base.command_lines import STATUS
 from clusterboot.base.wording import count_of
 from clusterboot.core.keys.node_keys import select_rejection
+from clusterboot.core.nodes.memory import is_full
 from clusterboot.core.nodes.views import View, Views, to_int
+from clusterboot.core.nodes.writes import takes_no_writes
 from clusterboot.core.safety.preflight import describe_databases
 from clusterboot.data.restore.standalone_advice import EXISTING_KEYS_HINT, fenced_target_refusal
 from clusterboot.data.selection import ALL_KEYS, Selection
@@ -71,13 +73,15 @@ def existing_keys_refusals(
 
 
 def unwritable_problems(views: Views) -> Iterator[Problem]:
-    """Yield a problem for each primary that rejects writes from clients."""
+    """Yield a problem for each node that would not take the restored keys."""
     if fenced := fenced_target_refusal(views):
         yield fenced
         return
-    for view in slot_owners(views):
-        accepts_writes = view.state_ok and view.writable and not view.lacks_replicas
-        if not accepts_writes:
+    for view in receivers(views):
+        if is_full(view) or (view.me.is_replica and not view.writable):
+            continue  # the checks of memory and of disks say more
+        is_down = bool(view.me.slots) and not view.state_ok
+        if is_down or takes_no_writes(view):
             message = f"{view.name} is currently rejecting writes."
             hint = f"run '{STATUS}' to see why"
             yield node_problem("target-not-writable", message, view.name, hint=hint, commands=(STATUS,))

@@ -14,8 +14,8 @@ from clusterboot.base.slots import slot_of
 from clusterboot.base.wording import duration, os_error_text
 from clusterboot.core.goal.examine import examine
 from clusterboot.core.nodes.borrowed import lowered_nodes
-from clusterboot.core.nodes.memory import is_full
 from clusterboot.core.nodes.views import Views
+from clusterboot.core.nodes.writes import takes_no_writes
 from clusterboot.core.plan.open_slots import half_moved_slots
 from clusterboot.core.results import FaultResult
 from clusterboot.core.up.up import UpRequest, up
@@ -121,7 +121,7 @@ def _is_ready(topology: Topology, views: Views) -> bool:
     goal = examine(topology, views)
     if goal.refusals or goal.plan.steps or lowered_nodes(views):
         return False
-    return goal.judge.verdict(views).ready and not any(is_full(view) for view in views.values())
+    return goal.judge.verdict(views).ready and not any(map(takes_no_writes, views.values()))
 
 
 FAULTS: Mapping[str, _Apply] = {

@@ -24,7 +24,7 @@ def paused(name, reason, seconds):
         pytest.param("p1", "client_pause", LONGEST_PAUSE, False, id="the longest cutover"),
         pytest.param("p1", "failover_in_progress", 600, False, id="a failover"),
         pytest.param("p1", "slot_migration_in_progress", 600, False, id="a slot move"),
-        pytest.param("p1-1", "client_pause", 600, False, id="a replica"),
+        pytest.param("p1-1", "client_pause", LONGEST_PAUSE, False, id="a replica, briefly"),
     ],
 )
 def test_only_a_primary_that_is_left_paused_is_critical(name, reason, seconds, counts):
@@ -38,3 +38,11 @@ def test_the_hint_ends_the_pause():
     [problem] = blocked_write_problems(paused("p1", "client_pause", 90))
     assert problem.message == "p1 has paused all writes for another 90 s (CLIENT PAUSE)."
     assert problem.commands == ("clusterboot call TOPOLOGY --node p1 -- CLIENT UNPAUSE",)
+
+
+def test_a_paused_replica_is_reported_although_clients_are_served():
+    views = paused("p1-1", "client_pause", 90)
+    [problem] = blocked_write_problems(views)
+    assert "loses them if it is elected" in problem.message
+    assert problem.commands == ("clusterboot call TOPOLOGY --node p1-1 -- CLIENT UNPAUSE",)
+    assert service_of(views, {}, views.id_by_name, mesh_only=False).level == "ok"

@@ -56,6 +56,7 @@ def test_a_healthy_node_is_asked_about_its_past_only_while_that_can_show_a_resta
         ("p1", "cmdstat_info:calls=9,failed_calls=0", True),
         ("p1", "cmdstat_cluster|addslotsrange:calls=1,failed_calls=0", False),
         ("p1", "cmdstat_cluster|setslot:calls=1,failed_calls=0", False),
+        pytest.param("p1", "cmdstat_cluster|set-config-epoch:calls=1,failed_calls=0", False, id="converted"),
         pytest.param("p1", "cmdstat_cluster|setslot:calls=1,failed_calls=1", True, id="an ACL probe"),
         pytest.param("p1", "cmdstat_cluster|migration:calls=1,failed_calls=0", True, id="a look at tasks"),
         pytest.param("p1", "cmdstat_config|resetstat:calls=1,failed_calls=0", False, id="no evidence"),

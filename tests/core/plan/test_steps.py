@@ -130,9 +130,18 @@ def test_only_a_lone_primary_without_epoch_that_gets_slots_gets_an_epoch() -> No
     world = fresh(top)
     world["a"].epoch = 3
     world.join("b", "d")
-    world["e"].slots = place_nodes(top).places["e"].slots
+    for name in "ae":
+        world[name].slots = place_nodes(top).places[name].slots
     epochs = [step for step in again(top, world).steps if isinstance(step, SetEpoch)]
     assert epochs == [SetEpoch("c", 4)], "3 is taken"
+
+
+@pytest.mark.parametrize(("names", "expected"), [("ab", [SetEpoch("a", 1)]), ("a", [])])
+def test_a_converted_server_gets_an_epoch_once_others_join_it(names, expected) -> None:
+    top = topology(*names, replicas=len(names) - 1)
+    world = fresh(top)
+    world["a"].slots = place_nodes(top).places["a"].slots
+    assert [step for step in again(top, world).steps if isinstance(step, SetEpoch)] == expected
 
 
 def test_new_replicas_and_replicas_at_old_addresses_replicate() -> None:

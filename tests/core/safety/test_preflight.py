@@ -312,6 +312,9 @@ UNFORTUNATE: dict[str, dict[str, dict[str, str]]] = {
         "b": {"aof_enabled": "1", "aof_last_bgrewrite_status": "err"},
         "c": {"aof_enabled": "1", "aof_last_bgrewrite_status": "ok"},
     },
+    "the first AOF rewrite has failed": {
+        "b": {"aof_enabled": "1", "aof_last_bgrewrite_status": "err", "aof_rewrite_scheduled": "1"},
+    },
 }
 
 

@@ -11,6 +11,7 @@ import pytest
 from tests.harness.ready import wait_ready
 from tests.harness.resp import Connection
 from tests.harness.servers import AOF, RDB
+from tests.servers.disks import QUICK
 from tests.servers.pool import problems, run
 
 # No election starts with this timeout, however long a check takes.
@@ -163,3 +164,24 @@ def test_an_empty_restart_is_a_warning_if_any_shard_has_keys_and_critical_if_all
     assert check_when_ready(file) == ("critical", ["shard-emptied"])
     nodes.configure({"save": ""})
     assert check_when_ready(file) == ("warning", ["shard-emptied"]), "a cache"
+
+
+def test_a_converted_server_has_lost_nothing(start):
+    """With keys in all slots, it claims them at its start, so no command gives it its role."""
+    standalone = ["--cluster-enabled", "no"]
+    options = ([], standalone, ["--cluster-enabled", "no"])
+    nodes = start(3, kind="redis70", extra=lambda index: [*RDB, *QUICK, *options[index]])
+    nodes.ok(2, "REPLICAOF", "127.0.0.1", nodes.ports[1])
+    nodes.ok(1, "DEBUG", "POPULATE", 300_000)
+    nodes.until(lambda: nodes.info(2, "replication")["master_link_status"] == "up", "it has a replica")
+    nodes.until(
+        lambda: int(nodes.info(0, "server")["uptime_in_seconds"]) > 2, "the new node is the older one"
+    )
+    nodes.servers.kill(2)
+    nodes.shut_down(1)
+    standalone.clear()
+    nodes.servers.restart(1)
+    assert nodes.ok(1, "CLUSTER", "SLOTS")[0][:2] == [0, 16383]
+    file = nodes.file(nodes=[nodes.addresses[1], nodes.addresses[0]], replicas=1)
+    run("up", file)
+    assert "shard-rolled-back" not in check_when_ready(file)[1]

@@ -246,6 +246,26 @@ def test_a_primary_that_is_left_paused_is_not_ready_and_no_run_waits_for_it(star
     run("status", file, "--check")
 
 
+def test_the_hint_also_ends_the_pause_of_a_replica_and_no_run_waits_for_a_paused_node(start: Start) -> None:
+    nodes, source = start(3, kind="valkey91", extra=QUICK), start(1, kind="valkey91")
+    file = nodes.file(nodes=nodes.addresses[:2], replicas=1)
+    run("up", file)
+    source_file = source.file("source.yaml")
+    source.ready_up(source_file)
+    source.ok(0, "SET", "key", "value")
+    nodes.ok(1, "CLIENT", "PAUSE", 600_000, "WRITE")
+    assert run("status", file, "--check", "-o", "json", exit=1).codes("reasons") == ["writes-refused"]
+    assert run("restore", source_file, file, "-o", "json", exit=5).codes() == ["target-not-writable"]
+    nodes.ok(0, "CLIENT", "PAUSE", 600_000, "WRITE")
+    assert set(run("restore", source_file, file, "-o", "json", exit=5).codes()) == {"target-not-writable"}
+    grown = nodes.file("grown.yaml", primaries=2)
+    assert run("up", grown, "--rebalance", "-o", "json", exit=4).codes() == ["writes-refused"]
+    [reason] = problems(run("status", file, "-o", "json", exit=4), "reasons")
+    nodes.obey(file, reason)
+    assert {nodes.info(index, "clients")["paused_reason"] for index in (0, 1)} == {"none"}
+    run("restore", source_file, file)
+
+
 def test_a_dead_replica_does_not_hide_why_a_full_primary_refuses_writes(start: Start) -> None:
     two = start(2, extra=QUICK)
     file = two.file(replicas=1)
