@@ -1,6 +1,6 @@
 """Finds the restart at which an earlier run may have stopped, and the nodes to compare it with. Pure.
 
-A run stops at the first group that comes back weaker, and stores nothing. So only the group that has
+A run stops at the first group that comes back weaker, or is killed first. So only the group that has
 restarted last can be such a group, and the other shards show how it used to be. Nodes may differ on purpose,
 as with an AOF only on replicas. A node is therefore compared with its counterpart in each other shard.
 """

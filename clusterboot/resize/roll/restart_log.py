@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable
 
 from clusterboot.core.nodes.borrowed import original_settings
+from clusterboot.core.nodes.parsing import parse_fields, rejected_calls
 from clusterboot.core.nodes.views import View, Views
 from clusterboot.core.observe.fit_nodes import read_logins
 from clusterboot.core.safety.fitness import Setup, weakened_problems
@@ -15,8 +16,11 @@ from clusterboot.resize.roll import restarts
 from clusterboot.resize.roll.last_restart import counterparts
 from clusterboot.resize.roll.restart_order import Group
 from clusterboot.topology import Topology
-from clusterboot.wire.ask import Asker, ask_each
+from clusterboot.wire.ask import COMMAND_STATS, Asker, ask_each
 from clusterboot.wire.replies import parse_config
+
+# This call needs no permission, and counts as rejected in INFO commandstats until the next restart.
+_MARK_AS_CHECKED = ("TIME", "x")
 
 
 class RestartLog:
@@ -80,19 +84,25 @@ class RestartLog:
             problems += await self._check_users(before, after, views, used_by_group)
         raise_problems(problems)
 
+    async def mark_as_checked(self, names: Iterable[str]) -> None:
+        """Tell later runs that these nodes have lost nothing, even if they differ from the others."""
+        await ask_each(self._fleet, names, _MARK_AS_CHECKED)
+
     async def weakened_earlier(
         self, groups: Collection[Group], views: Views, skipped: Collection[str]
     ) -> list[Problem]:
         """Return the problems of the nodes that are still weakened, in `groups` that restarted before."""
-        if not groups:
+        group_of = {name: group for group in groups for name in group}
+        stats = await ask_each(self._fleet, group_of, COMMAND_STATS)
+        unchecked = [name for name in group_of if not rejected_calls(parse_fields(stats[name]), "time")]
+        if not unchecked:
             return []
         setups = await self._read_all(views)
         problems = []
-        for group in groups:
-            for name in group:
-                primary = views.primary_of(views[name])
-                if others := counterparts(name, group, setups, is_skipped=name in skipped):
-                    problems += weakened_problems(setups[name], others, primary, self._topology)
+        for name in unchecked:
+            primary = views.primary_of(views[name])
+            if others := counterparts(name, group_of[name], setups, is_skipped=name in skipped):
+                problems += weakened_problems(setups[name], others, primary, self._topology)
         return problems
 
     async def _check_users(

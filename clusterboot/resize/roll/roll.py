@@ -216,6 +216,7 @@ class _Run:
         await self._log.check_losses(views)
         raise_problems(await self._log.weakened_earlier(self._to_recheck, views, self._skipped))
         self._to_recheck = ()
+        await self._log.mark_as_checked(step.nodes)
 
     async def move_slots_back(self) -> None:
         """Give the primaries that were emptied for their restart their slots again."""

@@ -326,10 +326,9 @@ def test_roll_refuses_wrong_commands_and_clusters_before_the_first_restart(start
 
 
 def test_a_roll_says_that_it_ends_without_an_aof_and_resumes_after_a_refusal(start: Start) -> None:
-    two = start(2, kind="redis70", node_timeout=2000, extra=QUICK)
+    two = start(2, kind="redis70", node_timeout=2000, extra=lambda index: QUICK if index else [*QUICK, *AOF])
     file = two.file(replicas=1)
     two.ready_up(file)
-    two.ok(0, "CONFIG", "SET", "appendonly", "yes")
     unit = Unit(two)
     assert "aof-given-up" in run("roll", file, "--dry-run", "-o", "json", *unit.command).codes("warnings")
 
