@@ -21,7 +21,6 @@ from clusterboot.wire.replies import Command, Rejected, Reply, as_strings, parse
 from clusterboot.wire.resp import KEEP_BYTES
 
 ACL_LIST: Command = ("ACL", "LIST")
-_MASTERAUTH: Command = ("CONFIG", "GET", "masterauth")
 _SETTINGS = (*COMPARED_SETTINGS, *FILE_SETTINGS)
 # For each command, what clusterboot cannot compare if a node rejects the command.
 _SUBJECTS = {
@@ -43,7 +42,7 @@ async def setup_warnings(
     async def read(name: str) -> list[Reply]:
         try:
             async with asyncio.timeout_at(until):
-                return await fleet.ask(name, ACL_LIST, _MASTERAUTH, *config_queries(views[name]))
+                return await fleet.ask(name, ACL_LIST, *config_queries(views[name], "masterauth"))
         except TimeoutError as timed_out:
             raise NodeFailed(slow_reply_problem(name)) from timed_out
 
@@ -51,11 +50,11 @@ async def setup_warnings(
     acl_replies = {}
     with_settings = {}
     passwords = {}  # views never have them
-    for name, [acl_reply, masterauth_reply, *config_replies] in replies.items():
+    for name, [acl_reply, *config_replies] in replies.items():
         acl_replies[name] = acl_reply
-        passwords[name] = parse_config(masterauth_reply).get("masterauth", "")
-        config = {**views[name].config, **parse_config(*config_replies)}
-        with_settings[name] = replace(views[name], config=config)
+        settings = parse_config(*config_replies)
+        passwords[name] = settings.pop("masterauth", "")
+        with_settings[name] = replace(views[name], config={**views[name].config, **settings})
     users = users_by_node(acl_replies)
     views = views.with_views(with_settings)
 
@@ -78,12 +77,13 @@ async def setup_warnings(
     return warnings
 
 
-def config_queries(view: View) -> list[Command]:
-    """Return the CONFIG GET commands for the settings that are compared between nodes."""
+def config_queries(view: View, *extra: str) -> list[Command]:
+    """Return the CONFIG GET commands for the settings that are compared between nodes, and for `extra`."""
+    settings = (*_SETTINGS, *extra)
     # Only Redis 7.0 and later accept several names in one command.
     if view.version.major >= 7:
-        return [("CONFIG", "GET", *_SETTINGS)]
-    return [("CONFIG", "GET", setting) for setting in _SETTINGS]
+        return [("CONFIG", "GET", *settings)]
+    return [("CONFIG", "GET", setting) for setting in settings]
 
 
 def users_by_node(replies: Mapping[str, Reply]) -> dict[str, Users]:

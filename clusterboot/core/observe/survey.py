@@ -85,7 +85,7 @@ _PROMOTING_COMMANDS = ("cluster|failover", "cluster|reset")
 _IMPORTING_COMMANDS = ("restore", "restore-asking", "cluster|syncslots")
 # A node gets its first slots or its first primary through one of these commands. An election needs no entry,
 # because only a replica is elected. An atomic move shows as SYNCSLOTS, unlike a mere look at its status.
-# A server without nodes.conf claims the slots of its keys by itself. It gets SET-CONFIG-EPOCH before it
+# A server without nodes.conf claims the slots of its keys on its own. It gets SET-CONFIG-EPOCH before it
 # joins, which works only on a node that knows no other.
 _ROLE_COMMANDS = (
     "cluster|set-config-epoch",

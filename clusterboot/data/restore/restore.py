@@ -248,8 +248,9 @@ class Restore:
         session = self._session
         request = self._request
         await refuse_moving_slots(session.fleet, views)
-        # This comes first, because the other checks send write commands, which a paused node holds back.
-        raise_problems(target_checks.unwritable_problems(views))
+        unwritable = list(target_checks.unwritable_problems(views))
+        if any(view.is_left_paused for view in views.values()):
+            raise_problems(unwritable)  # the checks below send write commands, which a pause holds back
         for origin in live_origins:
             raise_problems([await formats.dump_format_refusal(session.fleet, origin, views)])
         problems: list[Problem | None] = []
@@ -261,7 +262,11 @@ class Restore:
             is_single_live_source = len(request.live_sources) == 1 and not request.files
             origins_for_hint = live_origins if is_single_live_source else ()
             problems += target_checks.existing_keys_refusals(views, origins_for_hint, session.selection)
-        problems += await failed_save_refusals(session.fleet, target_checks.receivers(views))
+        problems += unwritable
+        receivers = target_checks.receivers(views)
+        # Skip the primaries that reject writes, because `unwritable` has them.
+        to_check = [view for view in receivers if view.writable or view.me.is_replica]
+        problems += await failed_save_refusals(session.fleet, to_check)
         restores = [(view.name, ("RESTORE",)) for view in slot_owners(views)]
         problems += await missing_permissions(session.fleet, restores)
         raise_problems(problems)
