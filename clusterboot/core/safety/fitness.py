@@ -45,7 +45,7 @@ class Setup(NamedTuple):
 
     @property
     def open_users(self) -> set[str]:
-        """The users as whom anybody can log in."""
+        """The users that need no password."""
         if self.needs_no_login:
             return {_DEFAULT_USER}
         return {name for name, user in self.users.items() if user.enabled and ANY_LOGIN in user.passwords}
@@ -122,7 +122,7 @@ def weakened_problems(
     `others` has the same node before its restart, or else nodes that show how it used to be.
     """
     name = node.view.name
-    problems = [_opened_problem(name, user) for user in _opened_users(node, others, topology)]
+    problems = [_opened_problem(node.view, user) for user in _opened_users(node, others, topology)]
     # Shards may differ in size, so only the node's own shard shows how much memory it needs.
     former = [other.view for other in others if other.view.name == name]
     if shortage := _memory_shortage(node.view, [primary, *former]):
@@ -134,7 +134,7 @@ def weakened_problems(
 
 
 def _opened_users(node: Setup, others: Sequence[Setup], topology: Topology) -> Iterator[str]:
-    """Yield the users as whom anybody can log in on `node`, but on none of the `others`."""
+    """Yield the users that need no password on `node`, but do on all the `others`."""
     for user in sorted(node.open_users):
         is_closed_elsewhere = all(_keeps_out(other, user, node) for other in others)
         if is_closed_elsewhere and not _is_declared_open(user, node, others, topology):
@@ -213,12 +213,18 @@ def _memory_refusal(transfer: Transfer, shortage: _Shortage) -> Problem:
     return refusal("too-little-memory", f"{target} {shortage.phrase}.", node=target, peer=source, hint=hint)
 
 
-def _opened_problem(name: str, user: str) -> Problem:
+def _opened_problem(node: View, user: str) -> Problem:
+    name = node.name
     repair = (
         f"give that user a password, or disable it, in all config files or aclfiles, and restart {name} again"
     )
     phrase = f"lets anybody log in as the user {user}"
-    return _weakened_problem(name, phrase, repair, [f"ACL SETUSER {quote(user)} on nopass"])
+    same_change = [f"ACL SETUSER {quote(user)} on nopass"]
+    # A default user without a password rejects a replica that sends one.
+    if user == _DEFAULT_USER and node.config.get("masterauth") and not node.config.get("masteruser"):
+        same_change.append('CONFIG SET masterauth ""')
+        return _weakened_problem(name, phrase, repair, same_change, ", and drop masterauth from the files")
+    return _weakened_problem(name, phrase, repair, same_change)
 
 
 def _shrunk_problem(name: str, shortage: _Shortage) -> Problem:
@@ -247,8 +253,10 @@ def _set_again(name: str, setting: str) -> str:
     return f"run '{call_line([name], f'CONFIG SET {setting}')}', and only then add that to the config files"
 
 
-def _weakened_problem(name: str, phrase: str, repair: str, same_change: Iterable[str]) -> Problem:
-    """`same_change` has the commands that make the other nodes as weak."""
+def _weakened_problem(
+    name: str, phrase: str, repair: str, same_change: Iterable[str], also: str = ""
+) -> Problem:
+    """`same_change` has the commands that make the other nodes as weak, and `also` any further step."""
     on_all_nodes = " && ".join(call_line((), command) for command in same_change)
-    hint = f"{repair}. If the change is intended, run '{on_all_nodes}' instead"
+    hint = f"{repair}. If the change is intended, run '{on_all_nodes}' instead{also}"
     return node_problem("weaker-after-restart", f"since its restart, {name} {phrase}.", name, hint=hint)

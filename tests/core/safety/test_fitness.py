@@ -140,3 +140,14 @@ def test_a_replica_that_was_always_small_is_not_weakened():
     assert weakened(setup("d", limit=100), setup("d", limit=40))
     assert not weakened(setup("d", limit=40), setup("d", limit=40))
     assert not weakened(setup("d", limit=100), setup("d", limit=60))
+
+
+@pytest.mark.parametrize(
+    ("config", "is_dropped"),
+    [({"masterauth": "set"}, True), ({"masterauth": "set", "masteruser": "sync"}, False), ({}, False)],
+)
+def test_the_hint_to_open_the_default_user_also_drops_a_masterauth_that_it_would_reject(config, is_dropped):
+    after = setup("d", OPEN)
+    after = after._replace(view=replace(after.view, config=config))
+    [problem] = weakened_problems(after, [setup("d", CLOSED)], six()["a"], SIX)
+    assert ('CONFIG SET masterauth ""' in problem.hint) == is_dropped
