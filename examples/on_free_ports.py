@@ -23,7 +23,8 @@ def is_free(port: int) -> bool:
 
 def free_range(count: int) -> range:
     """Return consecutive free ports with free bus ports. All are below those of outgoing connections."""
-    for first in random.sample(range(12000, 22000 - count), 100):
+    # Throwaway clusters use neither these ports nor their bus ports, so this takes none from a stopped node.
+    for first in random.sample(range(20000, 22768 - count), 100):
         ports = range(first, first + count)
         if all(is_free(port) and is_free(port + BUS_OFFSET) for port in ports):
             return ports

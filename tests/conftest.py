@@ -263,6 +263,13 @@ def free_ports() -> Callable[[int], list[int]]:
 
 
 @pytest.fixture(autouse=True)
+def claimed_ports() -> Iterator[None]:
+    """Release the ports that a test has got from `free_ports`."""
+    with harness.TEST_CLAIMS:
+        yield
+
+
+@pytest.fixture(autouse=True)
 def working_folder(monkeypatch: pytest.MonkeyPatch, tmp_path_factory: pytest.TempPathFactory) -> None:
     """Start each test in an empty directory, because commands read some files in the current one by name."""
     folder = tmp_path_factory.getbasetemp() / f"cwd-{uuid.uuid4().hex[:12]}"

@@ -16,8 +16,7 @@ are dropped. The cluster gets a topology file of its own, which all commands acc
 
 from __future__ import annotations
 
-import random
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import KW_ONLY, dataclass, field
 from functools import cached_property
@@ -48,7 +47,6 @@ from clusterboot.local.launch import exited_problem, read_log, wait_for_servers,
 from clusterboot.local.server import (
     LOG,
     Server,
-    bind_error,
     check_ports,
     check_supported,
     directory_name,
@@ -56,8 +54,10 @@ from clusterboot.local.server import (
     is_listening,
 )
 from clusterboot.local.settings import Setting, merge_settings
+from clusterboot.testing.ports import HOST, PORTS, claim, claim_free_ports
 from clusterboot.testing.security import SecurityOptions, choose_password, install_certificates
 from clusterboot.topology import MAX_NODES, RESERVED_SETTINGS, Auth, Credential, Node, Tls, Topology
+from clusterboot.wire.open_files import raise_nofile_limit
 
 if TYPE_CHECKING:
     from clusterboot.core.results import UpResult
@@ -65,15 +65,11 @@ if TYPE_CHECKING:
     from clusterboot.wire.ask import Asker
     from clusterboot.wire.traffic import OnExchange
 
-HOST = "127.0.0.1"
-# The client ports to choose from. Each bus port is the client port + 10000. Both kinds of port avoid the
-# ports below 10000, which other services use, and the ports from 32768 up, which outgoing connections use.
-PORTS = range(10000, 22001)
 # The client ports whose bus port is a valid port too.
 _USABLE_PORTS = range(1, 65536 - BUS_OFFSET)
 # These settings are not allowed, because clusterboot and the replicas could no longer log in.
 _AUTH_SETTINGS = (*LOGIN_SETTINGS, "masteruser", "aclfile")
-# Another process can take a port between our check and the server's bind. The server then retries on another
+# Another program can take a port between our check and the server's bind. The server then retries on another
 # port. Each server adds this many retries to a budget that all servers share.
 _RETRIES_PER_SERVER = 5
 _DEFAULT_SECONDS = 60.0
@@ -117,25 +113,6 @@ def topology_on_ports(topology: Topology, ports: Sequence[int]) -> Topology:
         nodes.append(moved)
     hub = new_name_by_old_name.get(topology.hub) if topology.hub else None
     return topology._replace(nodes=tuple(nodes), hub=hub, tls=None, retire=(), warnings=())
-
-
-def free_ports(count: int, taken: Collection[int] = ()) -> list[int]:
-    """Return `count` free client ports that also have a free bus port and are not in `taken`.
-
-    The ports are random, so that concurrent runs rarely collide. Raises NodeFailed if there are too few.
-    """
-    used = set(taken) | {port + BUS_OFFSET for port in taken}
-    free: list[int] = []
-    for port in random.sample(PORTS, len(PORTS)):
-        pair = {port, port + BUS_OFFSET}
-        is_free = used.isdisjoint(pair) and not any(bind_error(HOST, number) for number in pair)
-        if is_free:
-            free.append(port)
-            used |= pair
-        if len(free) == count:
-            return free
-    message = f"{HOST} has only {len(free)} of the {count} free ports needed in {PORTS[0]}-{PORTS[-1]}."
-    raise NodeFailed.of("no-free-ports", message, hint="free up ports in that range, or run fewer nodes")
 
 
 def parse_settings(lines: Iterable[str], option: str = "--set") -> list[Setting]:
@@ -204,25 +181,28 @@ class ThrowawayCluster:
     password: str | None = None
     tls: Tls | None = None  # how clients connect
     _servers: list[Server] = field(default_factory=list)
+    _claims: ExitStack = field(default_factory=ExitStack)  # on the ports
 
     def __enter__(self) -> ThrowawayCluster:
         self._deadline = Deadline(self.seconds)
         self.password = choose_password(self.security, self.seconds)
-        ports = self._choose_ports()
-        try:
-            self.guardian = GuardianClient(self.binary.path, runs_command=self.runs_command)
-            with ExitStack() as on_error:
+        raise_nofile_limit(2 * len(self.topology.nodes))  # a claim and a connection for each node
+        with ExitStack() as on_error:
+            on_error.enter_context(self._claims)
+            ports = self._claim_ports()
+            try:
+                self.guardian = GuardianClient(self.binary.path, runs_command=self.runs_command)
                 on_error.callback(self.guardian.close)
                 self._start_servers(ports)
-                on_error.pop_all()  # there was no error, so the guardian stays open
-        except OSError as error:
-            raise _directory_error(error) from None
+            except OSError as error:
+                raise _directory_error(error) from None
+            on_error.pop_all()  # there was no error, so the guardian and the claims stay open
         return self
 
     def _start_servers(self, ports: Sequence[int]) -> None:
         self._servers = [self._new_server(port) for port in ports]
         check_supported(self.binary, self._servers)
-        if self.first_port is not None:  # otherwise, `free_ports` has already checked the ports
+        if self.first_port is not None:  # otherwise, `claim_free_ports` has already checked the ports
             check_ports(self._servers)
         if self.security.uses_tls:
             self.tls = install_certificates(self.security, self.settings, self.guardian.directory)
@@ -230,7 +210,8 @@ class ThrowawayCluster:
             self._start(index, server)
 
     def __exit__(self, *exc: object) -> None:
-        self.guardian.close()
+        with self._claims:
+            self.guardian.close()
 
     @property
     def seconds(self) -> float:
@@ -428,18 +409,21 @@ class ThrowawayCluster:
         write(self.file, throwaway_yaml(topology, auth), replace=False)
         return topology
 
-    def _choose_ports(self) -> Sequence[int]:
+    def _claim_ports(self) -> Sequence[int]:
         count = len(self.topology.nodes)
         first = self.first_port
         if first is None:
-            return free_ports(count)
+            return claim_free_ports(count, self._claims)
         last = first + count - 1
         if first not in _USABLE_PORTS or last not in _USABLE_PORTS:
             message = f"{count_of(count, 'node')} cannot start at port {first}: each also needs the port "
             message += f"{BUS_OFFSET} higher, for the cluster bus."
             highest_first = _USABLE_PORTS[-1] - (count - 1)
             raise usage_error(message, f"use a first port from 1 to {highest_first}")
-        return range(first, last + 1)
+        ports = range(first, last + 1)
+        for port in ports:
+            claim(port, self._claims)  # if that fails, the user's choice still holds
+        return ports
 
     def _new_server(self, port: int) -> Server:
         directory = self.guardian.directory / str(port)
@@ -468,6 +452,5 @@ class ThrowawayCluster:
 
     def _start_on_another_port(self, index: int) -> None:
         self.guardian.send("stop", self._servers[index].port)
-        taken = [server.port for server in self._servers]
-        [port] = free_ports(1, taken)
+        [port] = claim_free_ports(1, self._claims)
         self._start(index, self._new_server(port))

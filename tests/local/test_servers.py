@@ -87,10 +87,9 @@ def test_servers_have_their_own_settings_and_private_folders(
 
 
 def test_a_server_on_ipv6_loopback(any_server: str, begin: Begin, tmp_path: Path) -> None:
-    try:
-        (port,) = free_ports(1, "::1")
-    except RuntimeError:
+    if not harness.free("::1", 0):
         pytest.skip("this machine has no IPv6 loopback")
+    [port] = free_ports(1)
     begin(harness.binary(any_server), [Server("six", "::1", port, tmp_path / "six")])
     assert call(f"[::1]:{port}", "PING") == "PONG"
 

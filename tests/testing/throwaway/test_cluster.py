@@ -4,19 +4,19 @@ from __future__ import annotations
 
 import re
 import socket
-from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 
 from clusterboot.base.addresses import BUS_OFFSET
 from clusterboot.core.plan.placement import place_nodes
-from clusterboot.errors import NodeFailed, UsageError
+from clusterboot.errors import UsageError
 from clusterboot.local.binary import Binary, find_server
 from clusterboot.local.server import Server
 from clusterboot.testing import throwaway as cluster
-from clusterboot.testing.throwaway import HOST, PORTS, ThrowawayCluster, free_ports
+from clusterboot.testing.ports import HOST, claim_free_ports
+from clusterboot.testing.throwaway import ThrowawayCluster
 from clusterboot.topology import load
 from tests.conftest import need
 from tests.harness.resp import call
@@ -36,26 +36,19 @@ retire: [10.0.0.5:6379]
 """
 
 
-@contextmanager
-def occupied(port: int) -> Iterator[int]:
-    """Listen on a port, as another process would."""
-    with socket.create_server((HOST, port)):
-        yield port
-
-
 @pytest.mark.server
 @pytest.mark.parametrize("bus", [0, BUS_OFFSET])
 def test_a_server_whose_port_is_taken_starts_elsewhere(bus: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """The client port or bus port is free when it is checked, but in use when the server binds it."""
     with ExitStack() as stack:
 
-        def taken(count: int, used: object = ()) -> list[int]:
-            monkeypatch.setattr(cluster, "free_ports", free_ports)
-            ports = free_ports(count)
-            stack.enter_context(occupied(ports[0] + bus))
+        def taken(count: int, claims: ExitStack) -> list[int]:
+            monkeypatch.setattr(cluster, "claim_free_ports", claim_free_ports)
+            ports = claim_free_ports(count, claims)
+            stack.enter_context(socket.create_server((HOST, ports[0] + bus)))
             return ports
 
-        monkeypatch.setattr(cluster, "free_ports", taken)
+        monkeypatch.setattr(cluster, "claim_free_ports", taken)
         with ThrowawayCluster(cluster.new_topology(2, 0), find_server(binary(any_kind()))) as throwaway:
             addresses = throwaway.addresses
             throwaway.wait()
@@ -91,18 +84,6 @@ def test_logs_have_names_that_a_ci_artifact_may_have_and_no_two_the_same(tmp_pat
     # actions/upload-artifact rejects these characters (path-and-artifact-name-validation.ts).
     assert not re.search(r'[":<>|*?\r\n]', "".join(logs))
     assert logs["a+b.log"] == "10001"
-
-
-@pytest.mark.slow
-def test_ports_and_bus_ports_are_free_and_never_overlap() -> None:
-    with occupied(free_ports(1)[0]) as listener:
-        ports = free_ports(200, [12000])
-    all_ports = {*ports, *(port + BUS_OFFSET for port in ports)}
-    assert len(all_ports) == 400
-    assert all(port in PORTS for port in ports)
-    assert not {12000, 22000, 2000, listener} & all_ports
-    with pytest.raises(NodeFailed, match=r"has only .* of the 13000 free ports needed"):
-        free_ports(13000)
 
 
 def test_on_ports_keeps_the_placement_and_replaces_the_addresses() -> None:
