@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping
 from shlex import quote
 from typing import Any
 
@@ -30,7 +30,7 @@ def primary_by_replica(views: Views) -> dict[str, str]:
     return {name: primary for name, primary in primaries.items() if primary is not None}
 
 
-def _lacks_auth(name: str, source: str, views: Views) -> bool:
+def lacks_auth(name: str, source: str, views: Views) -> bool:
     """Whether `source` requires a password, and the node `name` has no masterauth to sync from `source`."""
     requires_password = views[source].config.get("requirepass") == "set"
     return requires_password and views[name].config.get("masterauth") == ""
@@ -54,8 +54,8 @@ def _missing_auth_remedy(primary_of: _Pairs, views: Views, nodes: Iterable[Node]
     # Set masterauth only where the partner requires a password. A primary without a password rejects a
     # replica that sends one.
     partners = _partners(primary_of, views)
-    lacking = {name: partner for name, partner in partners.items() if _lacks_auth(name, partner, views)}
-    return _login_remedy(lacking, views, nodes, user=_replication_user(views))
+    lacking = {name: partner for name, partner in partners.items() if lacks_auth(name, partner, views)}
+    return login_remedy(lacking, views, nodes, user=_replication_user(views))
 
 
 def _replication_user(views: Views) -> str | None:
@@ -70,10 +70,10 @@ def _replication_user(views: Views) -> str | None:
 def masterauth_remedy(views: Views, nodes: Iterable[Node]) -> dict[str, Any]:
     """Return the problem fields (hint, commands) that give all nodes their primary's password."""
     partners = _partners(planned={}, views=views)
-    return _login_remedy(partners, views, nodes, user=None)
+    return login_remedy(partners, views, nodes, user=None)
 
 
-def _login_remedy(partners: _Pairs, views: Views, nodes: Iterable[Node], user: str | None) -> dict[str, Any]:
+def login_remedy(partners: _Pairs, views: Views, nodes: Iterable[Node], user: str | None) -> dict[str, Any]:
     """Return the problem fields (hint, commands) that let each node log in to its partner.
 
     The nodes log in as `user`, or as the default user if `user` is None.
@@ -123,7 +123,7 @@ def _shell_password(auth: Auth, user: str) -> str | None:
 
 def masterauth_refusals(primary_of: _Pairs, views: Views, nodes: Iterable[Node]) -> Iterator[Problem]:
     """Yield a refusal for each current or planned replica that has no password for its primary."""
-    lacking = {name: primary for name, primary in primary_of.items() if _lacks_auth(name, primary, views)}
+    lacking = {name: primary for name, primary in primary_of.items() if lacks_auth(name, primary, views)}
     if not lacking:
         return
     remedy = _missing_auth_remedy(primary_of, views, nodes)
@@ -137,7 +137,7 @@ def masterauth_warnings(primary_of: _Pairs, views: Views, nodes: Iterable[Node])
     # After a failover, the roles are swapped.
     replica_of = {}
     for replica, primary in primary_of.items():
-        if _lacks_auth(name=primary, source=replica, views=views):
+        if lacks_auth(name=primary, source=replica, views=views):
             replica_of[primary] = replica
     if replica_of:
         primaries = list(replica_of)
@@ -148,28 +148,3 @@ def masterauth_warnings(primary_of: _Pairs, views: Views, nodes: Iterable[Node])
         message += f"which {inflect('requires', replicas)} a password."
         remedy = _missing_auth_remedy(primary_of, views, nodes)
         yield warning("primary-without-masterauth", message, node=primaries[0], peer=replicas[0], **remedy)
-
-
-def outdated_masterauth_warnings(
-    primary_of: _Pairs, views: Views, nodes: Sequence[Node], is_rejected: Callable[[str, str, str], bool]
-) -> Iterator[Problem]:
-    """Yield a warning about the nodes whose masterauth another node in their shard would reject.
-
-    Links that are open stay logged in, so a changed password shows only after a failover or a broken link.
-    `is_rejected` gets a node, the user that it logs in as, and the node that it would sync from.
-    """
-    after_failover = [(primary, replica) for replica, primary in primary_of.items()]
-    rejected_by_user: dict[str, dict[str, str]] = {}
-    for name, source in (*primary_of.items(), *after_failover):
-        if name in views and source in views:
-            user = views[name].config.get("masteruser", "")
-            if is_rejected(name, user or "default", source):
-                rejected_by_user.setdefault(user, {}).setdefault(name, source)
-    for user, sources in rejected_by_user.items():
-        names = [name for name in views if name in sources]
-        message = (
-            f"masterauth on {join_few(names)} is not a password of the user {user or 'default'}, so "
-            "replication will fail after a failover or a broken link."
-        )
-        remedy = _login_remedy(sources, views, nodes, user=user or None)
-        yield warning("masterauth-outdated", message, node=names[0], peer=sources[names[0]], **remedy)

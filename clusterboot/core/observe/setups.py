@@ -8,10 +8,10 @@ from dataclasses import replace
 
 from clusterboot.base.wording import join_few, join_words, with_verb
 from clusterboot.core.application.acl_list import Users, parse_users
+from clusterboot.core.application.replication_logins import CERTIFICATE_LOGIN, login_warnings
 from clusterboot.core.application.settings import COMPARED_SETTINGS, Layout, setting_warnings
 from clusterboot.core.application.shared_files import FILE_SETTINGS, shared_file_warnings
 from clusterboot.core.application.users import user_warnings
-from clusterboot.core.nodes.masterauth import outdated_masterauth_warnings
 from clusterboot.core.nodes.views import View, Views
 from clusterboot.errors import Kind, NodeFailed, Problem, warning
 from clusterboot.topology import Topology
@@ -42,7 +42,8 @@ async def setup_warnings(
     async def read(name: str) -> list[Reply]:
         try:
             async with asyncio.timeout_at(until):
-                return await fleet.ask(name, ACL_LIST, *config_queries(views[name], "masterauth"))
+                queries = config_queries(views[name], "masterauth", CERTIFICATE_LOGIN)
+                return await fleet.ask(name, ACL_LIST, *queries)
         except TimeoutError as timed_out:
             raise NodeFailed(slow_reply_problem(name)) from timed_out
 
@@ -53,19 +54,14 @@ async def setup_warnings(
     for name, [acl_reply, *config_replies] in replies.items():
         acl_replies[name] = acl_reply
         settings = parse_config(*config_replies)
-        passwords[name] = settings.pop("masterauth", "")
+        if "masterauth" in settings:
+            passwords[name] = settings.pop("masterauth").encode(errors=KEEP_BYTES)
         with_settings[name] = replace(views[name], config={**views[name].config, **settings})
     users = users_by_node(acl_replies)
     views = views.with_views(with_settings)
-
-    def is_rejected(name: str, username: str, source: str) -> bool:
-        user = users.get(source, {}).get(username)
-        password = passwords.get(name, "").encode(errors=KEEP_BYTES)
-        return bool(password) and user is not None and user.rejects(password)
-
     warnings = [
         *shared_file_warnings(views),
-        *outdated_masterauth_warnings(layout.primary_of, views, topology.nodes, is_rejected),
+        *login_warnings(layout.primary_of, views, topology.nodes, users, passwords),
         *user_warnings(topology, views, users),
         *setting_warnings(views, layout),
         *rejection_notes(replies),

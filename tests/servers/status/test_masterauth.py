@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import re
+import shlex
+from functools import partial
+
 import pytest
 
 from tests.servers.disks import QUICK
@@ -44,3 +48,89 @@ def test_the_password_of_a_masteruser_counts(start):
     [warning] = outdated(file, OLD)
     assert warning["node"] == nodes.addresses[0], "after a failover, the primary could not log in"
     assert "the user sync" in warning["message"]
+
+
+class Shard:
+    """A primary and its replica, with an administrator whom no change of the replication user locks out."""
+
+    def __init__(self, start, *settings):
+        users = ("--user", "admin", "on", f">{OLD}", "+@all", "~*", "&*")
+        users += ("--user", "sync", "on", f">{OLD}", "+psync", "+replconf", "+ping")
+        self.nodes = start(2, extra=(*QUICK, *users, *settings))
+        self.file = self.nodes.file(replicas=1, auth={"username": "admin", "password_env": "PW"})
+        self.run("up", self.file)
+        assert not self.warnings()
+
+    def run(self, *words, **options):
+        return run(*words, env={"PW": OLD}, **options)
+
+    def call(self, *command):
+        self.run("call", self.file, "--", *command)
+
+    def warnings(self):
+        return outdated(self.file, OLD)
+
+    def assert_links_come_back(self):
+        assert not self.warnings()
+        self.call("CLIENT", "KILL", "TYPE", "replica")
+        self.run("status", self.file, "--wait", "30")
+
+
+WITH_PASSWORD = ("--requirepass", OLD, "--masterauth", OLD)
+
+
+def test_a_masterauth_that_outlives_the_password_is_reported(start):
+    shard = Shard(start, *WITH_PASSWORD)
+    shard.call("CONFIG", "SET", "requirepass", "")
+    [warning] = shard.warnings()
+    assert "the user default has no password" in warning["message"]
+    assert not warning.get("commands"), "a script must not settle for a lost password"
+    [line] = re.findall(r"run 'clusterboot (.*)' instead", warning["hint"])
+    shard.run(*shlex.split(line))
+    shard.assert_links_come_back()
+
+
+def test_a_disabled_default_user_is_reported_until_there_is_a_masteruser(start):
+    shard = Shard(start, *WITH_PASSWORD)
+    shard.call("ACL", "SETUSER", "default", "off")
+    [warning] = shard.warnings()
+    assert "the user default, which is disabled or missing" in warning["message"]
+    shard.call("CONFIG", "SET", "masteruser", "sync")
+    shard.assert_links_come_back()
+
+
+def test_a_masteruser_that_the_replica_lacks_is_reported(start):
+    shard = Shard(start, *WITH_PASSWORD, "--masteruser", "sync")
+    primary, replica = shard.nodes.addresses
+    shard.run("call", shard.file, "--node", replica, "--", "ACL", "DELUSER", "sync")
+    [warning] = shard.warnings()
+    assert warning["message"].startswith(
+        f"{primary} would log in as the user sync, which is disabled or missing"
+    )
+    shard.call("ACL", "SETUSER", "sync", "on", f">{OLD}", "+psync", "+replconf", "+ping")
+    shard.assert_links_come_back()
+
+
+def test_a_first_password_from_acl_setuser_needs_a_masterauth(start):
+    """Unlike with CONFIG SET, requirepass stays empty."""
+    shard = Shard(start)
+    shard.call("ACL", "SETUSER", "default", f">{NEW}")
+    [warning] = shard.warnings()
+    assert "CONFIG SET masterauth" in warning["commands"][0]
+    shard.call("CONFIG", "SET", "masterauth", NEW)
+    shard.assert_links_come_back()
+
+
+def test_a_masteruser_without_a_password_accepts_any_masterauth(start):
+    shard = Shard(start, "--masteruser", "sync", "--masterauth", OLD)
+    shard.call("ACL", "SETUSER", "sync", "nopass")
+    shard.assert_links_come_back()
+
+
+@pytest.mark.parametrize("kind", ["valkey91"])
+def test_nodes_that_log_in_with_certificates_need_no_masterauth(start, require, kind):
+    shard = Shard(partial(start, kind=require(kind)))
+    shard.call("ACL", "SETUSER", "default", "off")
+    assert shard.warnings()
+    shard.call("CONFIG", "SET", "tls-auth-clients-user", "CN")
+    assert not shard.warnings()
