@@ -16,21 +16,20 @@ from clusterboot.errors import NodeFailed
 from clusterboot.local.server import bind_error
 
 HOST = "127.0.0.1"
-# The client ports to choose from. Other services use the ports below 10000. The bus ports are 10000 higher,
-# so none is a client port too, and they stay below 32768, where the ports of outgoing connections begin.
-# examples/on_free_ports.py uses the gaps that this range leaves.
+# The client ports to choose from. The bus ports are 10000 higher, so the two ranges do not overlap. Both stay
+# below 32768, where the ports of outgoing connections begin, and leave room for examples/on_free_ports.py.
 PORTS = range(13000, 20000)
 
 
 def claim(port: int, claims: ExitStack) -> bool:
-    """Claim a client port and its bus port until `claims` closes. Return False if they have been claimed."""
+    """Claim a client port and its bus port until `claims` closes. Return False if they are taken."""
     udp = socket.socket(type=socket.SOCK_DGRAM)
     try:
         # Client ports that are 10000 apart have one claim, because one is the bus port of the other.
         udp.bind((HOST, BUS_OFFSET + port % BUS_OFFSET))
     except OSError as error:
         udp.close()
-        return error.errno != errno.EADDRINUSE
+        return error.errno != errno.EADDRINUSE  # where UDP is not allowed, nobody has a claim
     claims.enter_context(udp)
     return True
 

@@ -11,7 +11,7 @@ from enum import Enum, auto
 from clusterboot.base.command_lines import call_line
 from clusterboot.base.wording import join_few, with_verb
 from clusterboot.core.application.acl_list import ANY_LOGIN, Users
-from clusterboot.core.nodes.masterauth import lacks_auth, login_remedy
+from clusterboot.core.nodes.masterauth import REPLICATION_RULES, lacks_auth, login_remedy
 from clusterboot.core.nodes.views import Views
 from clusterboot.errors import Problem, warning
 from clusterboot.topology import Node
@@ -104,15 +104,16 @@ def _no_such_user_warning(sources: Mapping[str, str], user: str, views: Views) -
     names = list(sources)
     message = f"{join_few(names)} would log in as the user {user}, which is disabled or missing on "
     message += f"{_name_sources(sources, views)}, {_CONSEQUENCE}"
-    hint = (
-        "set masteruser and masterauth on all nodes to a user with +psync +replconf +ping, or restore the "
-        f"user {user} with ACL SETUSER. Make the same change in the config files or aclfiles"
-    )
+    if user == "default":  # it may have been disabled because it has no password, so never enable it
+        hint = f"set masteruser and masterauth on all nodes to a user with {REPLICATION_RULES}"
+    else:
+        hint = f"create or enable that user there, with the password in masterauth and {REPLICATION_RULES}"
+    hint += ". Make the same change in the config files or aclfiles"
     return warning(_CODE, message, node=names[0], peer=sources[names[0]], hint=hint)
 
 
 def _name_sources(sources: Mapping[str, str], views: Views) -> str:
-    """Name the nodes that would reject a login. They are often the nodes that the message starts with."""
+    """Return the nodes that would reject a login, without repeating the list that starts the message."""
     rejecting = set(sources.values())
     if rejecting == set(sources):
         return "these nodes"

@@ -19,7 +19,7 @@ from clusterboot.core.diagnosis.replica_buffer import (
     overflow_remark,
     raise_limit_remedy,
 )
-from clusterboot.core.nodes.masterauth import masterauth_remedy
+from clusterboot.core.nodes.masterauth import REPLICATION_RULES, masterauth_remedy
 from clusterboot.core.nodes.ports import dialed_port, dials_old_address
 from clusterboot.core.nodes.replication_history import bytes_ahead
 from clusterboot.core.nodes.versions import missing_modules, version_problem
@@ -309,7 +309,7 @@ def _lacks_permission(replica: _Replica) -> Iterator[Problem]:
             f"{replica.name} logs in as the user {user}, which is not allowed to replicate"
         )
         hint = (
-            f"run 'ACL SETUSER {quote_argument(user)} +psync +replconf +ping' on {replica.primary} "
+            f"run 'ACL SETUSER {quote_argument(user)} {REPLICATION_RULES}' on {replica.primary} "
             "and on every node that "
             f"could become a primary; {replica.evidence.rerun}"
         )

@@ -16,6 +16,8 @@ from clusterboot.topology import Auth, Node
 # Maps a node's name to the name of the node that it syncs from, now or after a failover.
 _Pairs = Mapping[str, str]
 
+# The ACL rules that a masteruser needs.
+REPLICATION_RULES = "+psync +replconf +ping"
 # Hints use this environment variable if the topology names no variable or file for the password. In that case
 # the password was typed, is in the topology itself, or belongs to another user. The variable is not called
 # PASSWORD, because the topology may use that name for clusterboot's own login.

@@ -51,7 +51,7 @@ def test_the_password_of_a_masteruser_counts(start):
 
 
 class Shard:
-    """A primary and its replica, with an administrator whom no change of the replication user locks out."""
+    """A primary and its replica. clusterboot has its own user, so changes to the others do not affect it."""
 
     def __init__(self, start, *settings):
         users = ("--user", "admin", "on", f">{OLD}", "+@all", "~*", "&*")
@@ -95,6 +95,8 @@ def test_a_disabled_default_user_is_reported_until_there_is_a_masteruser(start):
     shard.call("ACL", "SETUSER", "default", "off")
     [warning] = shard.warnings()
     assert "the user default, which is disabled or missing" in warning["message"]
+    assert warning["hint"].startswith("set masteruser and masterauth")
+    assert "default" not in warning["hint"], "enabling that user could let anybody log in"
     shard.call("CONFIG", "SET", "masteruser", "sync")
     shard.assert_links_come_back()
 
@@ -107,6 +109,7 @@ def test_a_masteruser_that_the_replica_lacks_is_reported(start):
     assert warning["message"].startswith(
         f"{primary} would log in as the user sync, which is disabled or missing"
     )
+    assert warning["hint"].startswith("create or enable that user there")
     shard.call("ACL", "SETUSER", "sync", "on", f">{OLD}", "+psync", "+replconf", "+ping")
     shard.assert_links_come_back()
 

@@ -69,7 +69,7 @@ def test_a_killed_node_keeps_its_port_until_its_cluster_is_gone(any_server, monk
 
 
 @pytest.mark.server
-def test_a_cluster_leaves_the_port_of_another_test_s_stopped_server_alone(any_server, monkeypatch):
+def test_a_cluster_does_not_take_the_port_of_a_stopped_test_server(any_server, monkeypatch):
     with Servers(any_server, 1) as servers:
         servers.kill(0)
         offer_only(monkeypatch, *servers.ports)
