@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, NamedTuple
 import pytest
 
 if TYPE_CHECKING:
-    from clusterboot.api.cluster import RedisCluster as RedisCluster
+    from clusterboot.api.cluster import RedisCluster
     from clusterboot.api.fixture import FixtureLock, FixtureOptions
 
 # Each option's metavar and help text, by name.
@@ -41,15 +41,6 @@ _OPTIONS = {
 }
 _FLAGS = {"tls": "use TLS, with new certificates", "auth": "require a random password"}
 _CONFIG_HELP = "a setting for all servers, as NAME=VALUE; can be repeated"
-
-
-def __getattr__(name: str) -> object:
-    """Import `RedisCluster`, the type of the fixtures, only when a test asks for it."""
-    if name != "RedisCluster":
-        raise AttributeError(name)
-    from clusterboot.api.cluster import RedisCluster
-
-    return RedisCluster
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

@@ -31,7 +31,7 @@ def names() -> list[str]:
 
 def _files() -> Iterator[str]:
     places = [
-        *("docs/*.json", "topologies/*", "examples/**/*.*", "*.yml", "clusterboot/**/*.json"),
+        *("topologies/*", "examples/**/*.*", "*.yml", "clusterboot/**/*.json"),
         ".pre-commit-hooks.yaml",
     ]
     files = {str(file.relative_to(ROOT)) for place in places for file in ROOT.glob(place)}

@@ -1,7 +1,7 @@
 """Whatever users have built on clusterboot keeps working. These tests enforce its promises.
 
-Each directory of `RECORDS` has the behavior of one release, or of a commit before the first. record.py lists
-its files, and `make promises` records the next release.
+Each directory of `RELEASES` has the behavior of one release. record.py lists its files, and `make promises`
+records the next release. `stored` has the oldest form of each format that users may have stored.
 
 If a test fails, keep the promise by changing clusterboot, not the data. Only a result that was wrong may
 change. In that case, add its line of data to `CORRECTED` with the reason.
@@ -12,7 +12,6 @@ from __future__ import annotations
 import json
 import os
 import re
-import shlex
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
@@ -40,24 +39,12 @@ from tests.promises.playing import (
     write_keys,
 )
 
-RECORDS = sorted(file.parent.name for file in HERE.glob("*/codes.txt"))
-# Records from before 1.0.0 have no backup and fewer sections, and no version in their names.
-RELEASES = [record for record in RECORDS if "." in record]
+RELEASES = sorted(file.parent.name for file in HERE.glob("*/codes.txt"))
+# The command lines and problem codes whose recorded result was wrong, each with the reason.
+CORRECTED: dict[str, str] = {}
 
-CORRECTED = {
-    # Command lines.
-    "validate local.yaml too-many -o json": "validate takes several files",
-    "down missing.yaml --reset -o json": "down can ask at a terminal, so it reads the file first",
-    "plan local.yaml --format mermaid -o json": "-o json wins over every format, as in 24958711",
-    # Problem codes.
-    "replica-serves": "up keeps what a node serves, and does not refuse it any more",
-    "slots-elsewhere": "the same; 'up --rebalance' moves the slots",
-    "key-left-over": "up --rebalance writes the value into a file and goes on (values-kept)",
-}
-
-
-each_record = pytest.mark.parametrize("record", RECORDS)
 each_release = pytest.mark.parametrize("record", RELEASES)
+each_record = pytest.mark.parametrize("record", ["stored", *RELEASES])
 
 
 def recorded(record: str, file: str) -> list[str]:
@@ -86,13 +73,13 @@ def keeps_commands(record: str, section: str, folder: Path, kind: str | None = N
         assert not promised_types or types[key] <= set(promised_types.split()), key
 
 
-@each_record
+@each_release
 @pytest.mark.slow
 def test_command_lines_and_documents_keep_working(record: str, tmp_path: Path) -> None:
     keeps_commands(record, "alone", tmp_path)
 
 
-@each_record
+@each_release
 def test_command_lines_and_documents_keep_working_on_servers(
     record: str, tmp_path: Path, any_server: str
 ) -> None:
@@ -112,11 +99,11 @@ def test_this_version_is_recorded() -> None:
 
 @pytest.mark.slow
 def test_problem_codes_still_exist() -> None:
-    promised = {code for record in RECORDS for code in recorded(record, "codes.txt")}
+    promised = {code for record in RELEASES for code in recorded(record, "codes.txt")}
     assert promised - {message.code for message in messages()} == set()
 
 
-@each_record
+@each_release
 def test_commands_options_and_other_names_still_exist(record: str) -> None:
     assert set(recorded(record, "names.txt")) - set(names()) == set()
 
@@ -221,7 +208,7 @@ def login(user: str) -> dict[str, str]:
     return {"username": user, "password": "PASSWORD"}
 
 
-@each_record
+@each_release
 def test_users_with_older_rules_keep_working(
     record: str, tmp_path: Path, require: Callable[[str], str], servers: Callable[..., Servers]
 ) -> None:
@@ -230,16 +217,8 @@ def test_users_with_older_rules_keep_working(
     file = tmp_path / "topology.yaml"
     file.write_text(nodes.topology(auth=login("clusterboot")))
     run("up", file)
-    if record == "24958711":
-        return  # without --rebalance
     moved = nodes.entries(slots=("0-8189", "8190-16383"))
     file.write_text(nodes.topology(nodes=moved, auth=login("clusterboot")))
-    if record == "526c3c5":
-        # Later versions also keep keys safe when a server dies. That needs more rules, which they name.
-        refused = run("up", file, "--rebalance", "-o", "json", exit=5)
-        line = refused.json()["errors"][0]["hint"].splitlines()[-1]
-        for index in range(2):
-            assert nodes.call(index, *shlex.split(line)) == "OK"
     run("up", file, "--rebalance")
 
 
@@ -271,23 +250,23 @@ def test_users_with_older_rules_can_copy_keys(
     run("compare", file(old, "compare"), file(new, "compare"))
 
 
-def marks(record: str) -> Iterator[tuple[dict[str, str], dict[str, str]]]:
+def marks() -> Iterator[tuple[dict[str, str], dict[str, str]]]:
     """Yield a node's original settings, and its settings while a run has lowered or holds some."""
-    names, *lines = recorded(record, "marks.txt")
+    names, *lines = recorded("stored", "marks.txt")
     for line in lines:
         own, _, lowered = line.partition(" -> ")
         yield tuple(dict(zip(names.split(), values.split(), strict=True)) for values in (own, lowered))
 
 
 def test_marks_of_older_versions_are_understood() -> None:
-    for own, lowered in marks("526c3c5"):
+    for own, lowered in marks():
         assert lowered | borrowed.values_to_revert(lowered) == own
 
 
 def leave_marks(nodes: Servers, state_folder: Path) -> list[dict[str, str]]:
-    """Leave marks on the nodes, as killed runs of 526c3c5 do. Return each node's original settings."""
+    """Leave marks on the nodes, as killed runs do. Return each node's original settings."""
     usual = ["15000", "5", "disabled", "no", "yes", "1"]
-    marked = [pair for pair in marks("526c3c5") if list(pair[0].values()) == usual]
+    marked = [pair for pair in marks() if list(pair[0].values()) == usual]
     for index in range(len(nodes)):
         for item in marked[index][1].items():
             assert nodes.call(index, "CONFIG", "SET", *item) == "OK"
@@ -295,7 +274,7 @@ def leave_marks(nodes: Servers, state_folder: Path) -> list[dict[str, str]]:
 
 
 def leave_record(nodes: Servers, state_folder: Path) -> list[dict[str, str]]:
-    """Leave lowered nodes and the record of their original settings, as a killed run of 24958711 does."""
+    """Leave lowered nodes and the record of their original settings, as a killed run of 0.1.0 does."""
     words, settings = {}, ("cluster-replica-no-failover", "repl-diskless-sync-delay", "cluster-node-timeout")
     lowered = dict(zip(settings, ("yes", "0", "537"), strict=True))
     for index, address in enumerate(nodes.addresses):
@@ -303,14 +282,13 @@ def leave_record(nodes: Servers, state_folder: Path) -> list[dict[str, str]]:
             assert nodes.call(index, "CONFIG", "SET", *item) == "OK"
         run_id = parse_fields(nodes.call(index, "INFO", "server"))["run_id"]
         words |= {f"NODE{index + 1}": address, f"RUN{index + 1}": run_id}
-    record = json.loads(swap((HERE / "24958711" / "borrowed.json").read_text(), words))
+    record = json.loads(swap((HERE / "stored/borrowed.json").read_text(), words))
     folder = state_folder / "borrowed"
     folder.mkdir(parents=True, mode=0o700)
     (folder / f"{record_name(record['key'])}.json").write_text(json.dumps(record))
     return [{name: own[name] for name in lowered} for own in record["data"].values()]
 
 
-# How each commit leaves lowered settings.
 @pytest.mark.parametrize("leave", [leave_record, leave_marks])
 def test_settings_that_older_versions_left_lowered_are_restored(
     leave: Callable[[Servers, Path], list[dict[str, str]]],

@@ -75,7 +75,7 @@ TASK = ["id", "t", "operation", "import", "slots", "0-5", "dest", B, "retries", 
 COMMANDS = [[b"xgroup", -2, [], 0, 0, 0, [], [], [], [[b"xgroup|create", -5, [b"write"], 2, 2, 1]]]]
 GROUP = [b"name", b"g", b"last-delivered-id", b"1-1", b"entries-read", 1]
 MANIFEST = manifest.dumps("", [manifest.Shard("1.rdb", ALL_SLOTS, "a", "Redis 7.0.0", 10, 9, "")])
-RECORD = (ROOT.parent / "tests/promises/526c3c5/spawned.json").read_text()
+RECORD = (ROOT.parent / "tests/promises/1.0.0/spawned.json").read_text()
 
 
 class Inventor(random.Random):
@@ -150,7 +150,8 @@ def inventors(request):
 
 
 def answering(reply):
-    return AsyncMock(ask=AsyncMock(return_value=[reply]))
+    ask = AsyncMock(return_value=[reply])
+    return AsyncMock(ask=ask, ask_raw=ask)
 
 
 def view_of(info):

@@ -17,10 +17,9 @@ from typing import Any
 
 import pytest
 
-from clusterboot import pytest_plugin
+from clusterboot import RedisCluster, pytest_plugin
 from clusterboot.api.fixture import FixtureLock, FixtureOptions, ready_cluster
 from clusterboot.errors import ClusterbootError, Refused
-from clusterboot.pytest_plugin import RedisCluster
 from clusterboot.testing.security import SecurityOptions
 from tests.conftest import need
 from tests.harness.certs import Pki
