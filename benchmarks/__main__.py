@@ -1,6 +1,6 @@
 """Run the benchmarks, print tables, and write JSON and a chart.
 
-    python -m benchmarks                                   everything: two to three hours
+    python -m benchmarks                                   everything: about two hours
     python -m benchmarks --sizes 6,30 --runs 1 forming     a quick run
     python -m benchmarks cost                              without real servers
 
@@ -20,22 +20,14 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from benchmarks import (
-    balancing,
     chart,
-    copying,
     cost,
     following,
     forming,
-    importing,
-    joining,
-    migrating,
     millions,
     moving,
-    phases,
     production,
     restoring,
-    run,
-    spread,
     startup,
     tls,
 )
@@ -73,14 +65,10 @@ def _arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m benchmarks", description="Run the benchmarks.")
     parser.add_argument("parts", nargs="*", choices=[*PARTS, []], help="what to measure (default: all)")
     parser.add_argument("--servers", help="server kinds (default: all; forming: redis70,valkey91)")
-    parser.add_argument("--sizes", default="6,30,60,150,200,300", help="cluster sizes for forming and phases")
-    parser.add_argument("--serving", default="30,60", help="cluster sizes for joining")
+    parser.add_argument("--sizes", default="6,30,60,150,200,300", help="cluster sizes for forming")
     parser.add_argument("--keys", type=int, default=moving.KEYS, help="number of keys for moving")
     parser.add_argument("--most-keys", type=int, default=20_000_000, help="the largest case of millions")
-    parser.add_argument("--balanced", type=int, default=balancing.KEYS, help="number of keys for balancing")
-    parser.add_argument(
-        "--restored", type=int, default=restoring.KEYS, help="keys for restoring and importing"
-    )
+    parser.add_argument("--restored", type=int, default=restoring.KEYS, help="number of keys for restoring")
     parser.add_argument("--fleet", default="100,300,1000,2000", help="numbers of simulated nodes for cost")
     parser.add_argument("--runs", type=int, default=3, help="number of runs per median")
     parser.add_argument("--large-runs", type=int, default=1, help="number of runs above 100 nodes")
@@ -101,18 +89,6 @@ def _form(given: argparse.Namespace) -> list[forming.Formed]:
     return sorted(formed, key=lambda run: (run.server, run.nodes))
 
 
-def _phase(given: argparse.Namespace) -> Iterator[phases.Phased]:
-    for kind in _kinds(given, ("redis70", "valkey91")):
-        for count in _numbers(given.sizes):
-            yield phases.measure(kind, count, given.runs if count <= 100 else given.large_runs)
-
-
-def _join(given: argparse.Namespace) -> Iterator[joining.Joined]:
-    for kind in _kinds(given, SERVERS):
-        for count in _numbers(given.serving):
-            yield from joining.measure(kind, count, given.runs)
-
-
 def _move(given: argparse.Namespace) -> Iterator[moving.Moved]:
     for kind in _kinds(given, (*SERVERS, "redis86")):
         for replicas in (0, 1):
@@ -124,20 +100,8 @@ def _move_millions(given: argparse.Namespace) -> Iterable[millions.Moved]:
     return millions.measure(kinds, given.most_keys, given.runs)
 
 
-def _copy(given: argparse.Namespace) -> Iterable[copying.Copied]:
-    return copying.measure(_kinds(given, millions.COPYING), given.runs)
-
-
-def _balance(given: argparse.Namespace) -> Iterable[balancing.Balanced]:
-    return balancing.measure(_kinds(given, ("redis70", "redis810", "valkey91")), given.balanced)
-
-
 def _restore(given: argparse.Namespace) -> Iterable[restoring.Restored]:
     return restoring.measure(_kinds(given, ("redis70", "redis810", "valkey91")), given.restored, given.runs)
-
-
-def _import(given: argparse.Namespace) -> Iterable[importing.Imported]:
-    return importing.measure(_kinds(given, ("redis70", "redis810", "valkey91")), given.restored, given.runs)
 
 
 def _kinds(given: argparse.Namespace, default: Sequence[str]) -> list[str]:
@@ -197,27 +161,12 @@ class Part(NamedTuple):
 
 PARTS = {
     "forming": Part("Time to Ready", forming, _form),
-    "spread": Part(
-        f"Time to Ready with {spread.NODES} nodes",
-        spread,
-        lambda given: spread.measure(_kinds(given, ("redis70",))),
-    ),
     "tls": Part(
         "Time to Ready with TLS", tls, lambda given: tls.measure(_kinds(given, tls.KINDS), given.runs)
     ),
-    "phases": Part("Where the time of 'up' goes, in seconds", phases, _phase),
-    "joining": Part("Joining a serving cluster, from the first MEET on", joining, _join),
     "moving": Part("Moving slots", moving, _move),
     "millions": Part("Moving millions of keys", millions, _move_millions),
-    "copying": Part("Copying slots on a busy machine, and from far away", copying, _copy),
-    "balancing": Part("Sharing out {0.balanced:,} keys and their memory", balancing, _balance),
     "restoring": Part("Restoring {0.restored:,} keys from 3 shards into 5", restoring, _restore),
-    "importing": Part("Copying {0.restored:,} keys from a live server into 3 shards", importing, _import),
-    "migrating": Part(
-        "Migrating a live server into 3 shards",
-        migrating,
-        lambda given: migrating.measure(_kinds(given, (*SERVERS, "redis810"))),
-    ),
     "production": Part(
         "Migrating at the size of production",
         production,
@@ -227,11 +176,6 @@ PARTS = {
         "Following writes, by the size of the keys",
         following,
         lambda given: following.measure(_kinds(given, production.KINDS), given.runs),
-    ),
-    "run": Part(
-        "Time until the command of `clusterboot run` starts, 6 nodes",
-        run,
-        lambda given: run.measure(max(3, given.runs), _kinds(given, SERVERS)),
     ),
     "cost": Part("Cost on the simulated fleet", cost, lambda given: map(cost.measure, _numbers(given.fleet))),
     "startup": Part("Start-up", startup, lambda given: startup.measure(max(5, given.runs))),

@@ -72,7 +72,7 @@ def test_a_small_dataset_moves_even_if_its_keys_cannot_be_measured(trio):
 
 
 def test_a_slot_costs_less_than_one_round_trip(trio):
-    """The benchmark has the exact figure. Windows are smaller on a busy machine."""
+    """Windows are smaller on a busy machine."""
     write(trio, keys_in(range(512), 25_000), 200)
     with Distance(trio.addresses, 0.03) as far:
         move(far.addresses, "0-511")
