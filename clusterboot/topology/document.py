@@ -9,7 +9,7 @@ which stops the "billion laughs" attack.
 
 from __future__ import annotations
 
-import codecs
+import json
 import re
 from typing import Any, Final
 
@@ -34,13 +34,6 @@ INVALID: Final = object()
 
 # Everything outside the printable set of YAML 1.1 and 1.2 (c-printable).
 _CONTROL_CHARACTER = re.compile("[^\t\n\r\x20-\x7e\x85\xa0-\ud7ff\ue000-\ufffd\U00010000-\U0010ffff]")
-# Encodings by byte-order mark. UTF-32 comes first, because its mark starts with the UTF-16 mark.
-_ENCODINGS = {
-    codecs.BOM_UTF32_LE: "utf-32",
-    codecs.BOM_UTF32_BE: "utf-32",
-    codecs.BOM_UTF16_LE: "utf-16",
-    codecs.BOM_UTF16_BE: "utf-16",
-}
 # Unquoted scalars follow YAML 1.2, except that yes/no/on/off are booleans, as in YAML 1.1. Numbers that the
 # two versions read differently (octal, 7_001, 12:30) remain text, so that a port is never misread.
 _INT = re.compile(r"[-+]?(?:0|[1-9][0-9]{0,17})")
@@ -60,39 +53,17 @@ _NO_SIZE = 0
 
 
 def decode(data: bytes, problems: Problems) -> str:
-    """Decode a file as UTF-8, or according to its byte-order mark. Raises TopologyError if that fails."""
+    """Decode a file in UTF-8, UTF-16 or UTF-32. Raises TopologyError if that fails."""
     if len(data) > MAX_BYTES:
         problems.fail("topology-too-large", "the topology file is larger than the limit of 1 MB", span=None)
-    encoding = _declared_encoding(data)
-    hint = "save the file as UTF-8"
-    if encoding == "utf-8" and _starts_like_utf16(data):
-        message = "this file is UTF-16 or UTF-32 without a byte-order mark"
-        problems.fail("topology-encoding", message, span=None, hint=hint)
     try:
-        return data.decode(encoding).removeprefix("\ufeff")
+        return data.decode(json.detect_encoding(data))  # YAML and JSON tell their encodings in the same way
     except UnicodeDecodeError as error:
-        valid_text = data[: error.start].decode(encoding).removeprefix("\ufeff")
-        message = f"the file has a byte (0x{data[error.start]:02x}) that is not valid {encoding.upper()}, "
-        if encoding == "utf-8":
-            message += "the encoding of topology files"
-        else:
-            message += "which its byte-order mark declares"
+        valid_text = error.object[: error.start].decode(error.encoding).removeprefix("\ufeff")
+        wrong_byte = error.object[error.start]
+        message = f"the file has a byte (0x{wrong_byte:02x}) that is not valid {error.encoding.upper()}"
         end_of_valid = span_of_index(valid_text, len(valid_text))
-        problems.fail("topology-encoding", message, span=end_of_valid, hint=hint)
-
-
-def _starts_like_utf16(data: bytes) -> bool:
-    """Return whether exactly one of the first two bytes is zero, as for an ASCII character in UTF-16."""
-    first_is_zero = data[0:1] == b"\0"
-    second_is_zero = data[1:2] == b"\0"
-    return first_is_zero != second_is_zero
-
-
-def _declared_encoding(data: bytes) -> str:
-    for byte_order_mark, encoding in _ENCODINGS.items():
-        if data.startswith(byte_order_mark):
-            return encoding
-    return "utf-8"
+        problems.fail("topology-encoding", message, span=end_of_valid, hint="save the file as UTF-8")
 
 
 def read_yaml(text: str, problems: Problems) -> _Value:

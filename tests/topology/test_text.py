@@ -19,8 +19,8 @@ from clusterboot.topology.writer import starter_yaml
 from tests.models.world import examples
 
 MIB = 1024 * 1024
-_NOT_UTF16 = "the file has a byte (0x63) that is not valid UTF-16, which its byte-order mark declares"
-_NOT_UTF8 = "the file has a byte (0x{:02x}) that is not valid UTF-8, the encoding of topology files"
+_NOT_UTF16 = "the file has a byte (0x63) that is not valid UTF-16-LE"
+_NOT_UTF8 = "the file has a byte (0x{:02x}) that is not valid UTF-8"
 _CONTROL = "the control character U+{:04X} is not allowed in a topology file"
 
 
@@ -32,17 +32,18 @@ _CONTROL = "the control character U+{:04X} is not allowed in a topology file"
         ("a: Zürich 😀\r\nb: 2\r\n".encode(), "a: Zürich 😀\r\nb: 2\r\n"),
         (b"#" * MIB, "#" * MIB),
         *(
-            (mark + "a: é😀\r\n".encode(encoding), "a: é😀\r\n")
+            (start + "a: é😀\r\n".encode(encoding), "a: é😀\r\n")
             for encoding, mark in {
                 "utf-16-le": codecs.BOM_UTF16_LE,
                 "utf-16-be": codecs.BOM_UTF16_BE,
                 "utf-32-le": codecs.BOM_UTF32_LE,
                 "utf-32-be": codecs.BOM_UTF32_BE,
             }.items()
+            for start in (mark, b"")
         ),
     ],
 )
-def test_a_file_is_decoded_by_its_mark(data: bytes, text: str) -> None:
+def test_a_file_is_decoded_with_or_without_a_byte_order_mark(data: bytes, text: str) -> None:
     assert decode(data, Problems("t.yaml")) == text
 
 
@@ -54,10 +55,6 @@ def test_windows_line_ends_load() -> None:
     ("data", "line", "column", "message"),
     [
         (b"#" * (MIB + 1), None, None, "the topology file is larger than the limit of 1 MB"),
-        *(
-            ("a: 1\n".encode(encoding), None, None, "this file is UTF-16 or UTF-32 without a byte-order mark")
-            for encoding in ("utf-16-le", "utf-16-be", "utf-32-le")
-        ),
         # PowerShell's > writes UTF-16. Columns are counted in characters.
         ("version: 1\r\nname: 😀\0".encode("utf-16"), 2, 8, _CONTROL.format(0)),
         ("é: 1\r\nb".encode("utf-16") + b"\0\0", 2, 2, _CONTROL.format(0)),
