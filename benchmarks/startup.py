@@ -29,8 +29,8 @@ def main(file: Path) -> None:
     print(file)
 app()
 """
-_TALKING = "import redis.asyncio, typer, rich.console, yaml"
-_READING = "import typer, yaml"
+_READING = "import typer, pydantic.type_adapter, yaml"  # typer imports pydantic when it converts an argument
+_TALKING = f"{_READING}, redis.asyncio, rich.console"
 # Which imports each command is compared with, and the highest multiple.
 LIMITS = {"status": (_TALKING, 1.4), "validate": (_READING, 1.8), "plan": (_READING, 1.8)}
 

@@ -3,7 +3,6 @@
 # `_globals` again and again.
 
 import inspect
-import os
 from collections import UserDict
 from collections.abc import Callable
 from copy import copy
@@ -11,7 +10,7 @@ from functools import partial
 from importlib import import_module
 from itertools import chain
 from pathlib import Path
-from typing import Annotated, Any, Literal, NoReturn, TypeVar, get_args, get_origin, get_type_hints
+from typing import Annotated, Any, Literal, NoReturn, TypeVar
 
 import typer
 from typer.core import TyperCommand, TyperGroup
@@ -37,9 +36,6 @@ _COMMANDS_BY_PURPOSE = {
 _COMMAND_NAMES = tuple(chain.from_iterable(_COMMANDS_BY_PURPOSE.values()))
 # The columns that typer leaves free around the names and descriptions in a list of commands.
 _LIST_MARGINS = 6
-_TRUE_WORDS = ("1", "true", "t", "yes", "y", "on")
-_FALSE_WORDS = ("0", "false", "f", "no", "n", "off", "")
-_CONVERSION_ERRORS = {int: "not a whole number", float: "not a number"}
 
 
 def option(name: str, text: str, metavar: str | None = None, *, minimum: float | None = None) -> Any:
@@ -65,94 +61,6 @@ def env_option(
     )
 
 
-class ConvertingCommand(TyperCommand):
-    """The base of the commands and their group. It converts the strings from typer's parser to their types.
-
-    typer would convert the strings with pydantic, and importing pydantic takes longer than planning a
-    cluster.
-    """
-
-    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
-        """Fill `ctx.params`, and return the words that are left. Raises BadParameter for a wrong value."""
-        given, left_over, _order = self.make_parser(ctx).parse_args(args)
-        # The group and the command share `meta`, so the command also sees the options before its name.
-        ctx.meta.update(given)
-        ctx._opt_prefixes.add("-")  # shell completion recognizes options by this prefix
-        kinds = _parameter_types(ctx.find_root().command) | _parameter_types(self)
-        params = ctx.command.get_params(ctx)
-        eager_params = [param for param in params if param.is_eager]  # --help and --version
-        other_params = [param for param in params if not param.is_eager]
-        for param in eager_params:
-            asked = param.name in given and not ctx.resilient_parsing
-            param.callback(ctx, param, asked)
-        for param in other_params:
-            value, source = param.consume_value(ctx, ctx.meta)
-            ctx.set_parameter_source(param.name, source)
-            try:
-                ctx.params[param.name] = _convert(value, kinds[param.name], param.min)
-            except ValueError as error:
-                ctx.params[param.name] = None
-                # The group ignores a wrong value, and only the command rejects it. An option after the
-                # command's name may still override the value that the group saw.
-                is_command = ctx.parent is not None
-                if is_command and not ctx.resilient_parsing:
-                    label = _error_label(param, source)
-                    raise typer.BadParameter(str(error), param_hint=label) from error
-        return left_over
-
-
-def _parameter_types(command: Any) -> dict[str, Any]:
-    """Return the type of each parameter of `command`, by name."""
-    # typer wraps the callback. Since Python 3.14, a wrapper does not inherit annotations that were assigned,
-    # as those in `_typer_callback` are.
-    return get_type_hints(inspect.unwrap(command.callback))
-
-
-def _error_label(param: Any, source: Any) -> str:
-    """Return how an error names `param`. It names the environment variable only if that is the `source`."""
-    label: str = param.get_error_hint()
-    if source.name == "ENVIRONMENT":
-        return label
-    without_variable, _, _ = label.partition(" (env var")
-    return without_variable
-
-
-def _convert(value: Any, kind: Any, minimum: float | None) -> Any:
-    """Return `value` as the type `kind`. Raises ValueError with the reason."""
-    if isinstance(value, list | tuple):
-        return [_convert(text, kind, minimum) for text in value]
-    if not isinstance(value, str):  # a flag or a default
-        return value
-    if get_origin(kind) is Literal:
-        if value not in get_args(kind):
-            choices = ", ".join(repr(choice) for choice in get_args(kind))
-            raise ValueError(f"{mask_password(value)!r} is not one of {choices}")
-        return value
-    if get_args(kind):  # list[X] or X | None
-        inner_kind = get_args(kind)[0]
-        return _convert(value, inner_kind, minimum)
-    if kind is Path and os.access(value, os.F_OK) and not os.access(value, os.R_OK):
-        raise ValueError(f"Path {mask_password(value)!r} is not readable")
-    if kind is bool:
-        return _convert_boolean(value)
-    if kind is int:
-        value = value.removesuffix(".0")  # accept "3.0" as 3
-    try:
-        converted = kind(value)  # of the possible kinds, only int and float can fail
-    except ValueError:
-        raise ValueError(f"it is {_CONVERSION_ERRORS[kind]}") from None
-    if minimum is not None and not converted >= minimum:  # unlike `<`, this also rejects nan
-        raise ValueError(f"it must be at least {minimum:g}")
-    return converted
-
-
-def _convert_boolean(text: str) -> bool:
-    word = text.strip().lower()
-    if word not in _TRUE_WORDS and word not in _FALSE_WORDS:
-        raise ValueError("it is neither true nor false")
-    return word in _TRUE_WORDS
-
-
 class _Commands(UserDict[str, Any]):
     """The commands by name. `data` maps each command's name to the name of its module.
 
@@ -169,7 +77,7 @@ COMMANDS = _Commands({name: f"clusterboot.cli.commands.{name}" for name in _COMM
 _declared: dict[str, typer.Typer] = {}
 
 
-class Group(TyperGroup, ConvertingCommand):
+class Group(TyperGroup):
     """The top-level group that holds all commands."""
 
     def __init__(self, **settings: Any) -> None:
@@ -195,7 +103,7 @@ class Group(TyperGroup, ConvertingCommand):
         name, *rest = args
         if name == "help":
             # Bypass typer's group parser, because the words that it returns would lack the first topic.
-            topics = ConvertingCommand.parse_args(self, ctx, rest)
+            _, topics, _ = self.make_parser(ctx).parse_args(rest)
             # Turn 'help COMMAND' into 'COMMAND --help', and any other 'help' into the group's own --help.
             is_about_command = bool(topics) and topics[0] not in ("help", "version")
             name = topics[0] if is_about_command else "--help"
@@ -245,8 +153,10 @@ _EPILOG = (
 )
 
 
-class Command(ConvertingCommand):
+class Command(TyperCommand):
     """A command that also accepts the global options, and whose help looks like that of other tools."""
+
+    allow_extra_args = True  # `invoke` rejects them, because typer's error would show them all
 
     def get_params(self, ctx: Any) -> list[Any]:
         """Return the global options, followed by the command's own arguments and options.
@@ -256,6 +166,9 @@ class Command(ConvertingCommand):
         inherited = [copy(param) for param in ctx.parent.command.params if not param.is_eager]
         for param in inherited:
             param.hidden = True
+            if source_of(ctx.parent, param.name) == "COMMANDLINE":  # it came before the command's name
+                param.default = ctx.parent.params[param.name]
+                param.envvar = None
         return [*inherited, *super().get_params(ctx)]
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
@@ -267,10 +180,18 @@ class Command(ConvertingCommand):
             refuse_node_list(ctx, args)
         dashes_index = args.index("--") if "--" in args else len(args)
         user_command = args[dashes_index + 1 :]
-        before_dashes = args[:dashes_index]  # a copy, because the parser empties its list
+        before_dashes = args[:dashes_index]
         lacks_user_command = self.name in TAKES_USER_COMMAND and self.name != "migrate" and "--" not in args
-        own_words = args[:dashes_index] if self.name in TAKES_USER_COMMAND else args
-        left_over = super().parse_args(ctx, own_words)
+        own_words = before_dashes if self.name in TAKES_USER_COMMAND else args
+        try:
+            left_over = super().parse_args(ctx, list(own_words))  # the parser empties its list
+        except typer.BadParameter as error:
+            if error.message or error.param is None:  # only a missing argument has no message
+                raise
+            # typer has stopped at the missing argument, but the right advice depends on the others.
+            others = self.make_context(ctx.info_name, args, parent=ctx.parent, resilient_parsing=True)
+            refuse_password_after_flag(others, before_dashes)
+            raise _missing_argument_error(others, error.param.metavar) from None
         if self.name == "up" and user_command:
             # The words after "--" are the user's command only if the parser has left all of them over. In
             # 'up -- FILE', the parser takes the first word as the topology file, so there is no command.
@@ -287,10 +208,7 @@ class Command(ConvertingCommand):
         return []
 
     def invoke(self, ctx: Any) -> NoReturn:
-        """Check the number of arguments, run the command, and exit with its status."""
-        for param in self.params:
-            if param.required and not ctx.params[param.name]:
-                raise _missing_argument_error(ctx, param.metavar)
+        """Reject extra arguments, run the command, and exit with its status."""
         if ctx.args:
             # Show only the first word. The rest may contain a password, as in CONFIG SET requirepass x.
             words = mask_password(ctx.args[0]).split()
@@ -414,7 +332,9 @@ def apply_global_options(context: Any) -> None:
     """Move the global options from the context's parameters to the shell."""
     # Record which options came from environment variables. Such a variable reaches every command, so a
     # command that does not support the option ignores it (see `Shell.ignore_env_default`).
-    shell.defaults = frozenset(name for name in ("output", "quiet") if _is_from_environment(context, name))
+    shell.defaults = frozenset(
+        name for name in ("output", "quiet") if source_of(context, name) == "ENVIRONMENT"
+    )
     shell.json = context.params.pop("output") == "json"
     shell.color = not context.params.pop("no_color")
     shell.quiet = context.params.pop("quiet")
@@ -423,6 +343,7 @@ def apply_global_options(context: Any) -> None:
     shell.debug = context.params.pop("debug")
 
 
-def _is_from_environment(context: Any, name: str) -> bool:
+def source_of(context: Any, name: str) -> str:
+    """Return where a parameter's value came from, such as "COMMANDLINE" or "ENVIRONMENT"."""
     source = context.get_parameter_source(name)
-    return source is not None and source.name == "ENVIRONMENT"
+    return source.name if source else ""

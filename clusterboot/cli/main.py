@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import sys
 from collections.abc import Sequence
 from itertools import pairwise, takewhile
@@ -13,13 +14,17 @@ import typer
 from typer.completion import get_completion_inspect_parameters
 from typer.main import get_command
 
+from clusterboot.base.passwords import mask_password
 from clusterboot.cli import app as cli
-from clusterboot.cli.app import COMMANDS, COMPLETE_VARIABLE, TAKES_USER_COMMAND, ConvertingCommand, app, shell
+from clusterboot.cli.app import COMMANDS, COMPLETE_VARIABLE, TAKES_USER_COMMAND, app, shell
 from clusterboot.cli.equivalents import equivalent
 from clusterboot.cli.process import open_streams, output_error
 from clusterboot.cli.shell import flush_and_exit
 from clusterboot.errors import Exit, UsageError, usage_error
 from clusterboot.runner.file_or_address import is_address
+
+# A string as `repr` writes it: the quotation mark, and the text.
+_QUOTED = re.compile(r"""(['"])((?:\\.|[^\\])*?)\1""")
 
 
 def main(arguments: Sequence[str] | None = None) -> NoReturn:
@@ -65,10 +70,12 @@ def _recover_command_and_options(given: list[str]) -> str | None:
     from the list, so the next call continues after the invalid word.
     """
     words = list(takewhile(lambda word: word != "--", given))
-    context: Any = get_command(app).make_context(info_name=None, args=[], resilient_parsing=True)
-    while words:  # `parse_args` removes words from this list in place
-        # Call the base class's method, which returns the leftover words. The subclasses store them instead.
-        left_over = ConvertingCommand.parse_args(context.command, context, words)
+    root: Any = get_command(app).make_context(info_name=None, args=[], resilient_parsing=True)
+    context = root
+    values: dict[str, object] = {}
+    while words:  # the parser removes words from this list in place
+        parsed, left_over, _ = context.command.make_parser(context).parse_args(words)
+        values |= parsed
         command_is_known = context.parent is not None
         if command_is_known or not left_over:
             continue
@@ -80,12 +87,17 @@ def _recover_command_and_options(given: list[str]) -> str | None:
             # `--timeout $UNSET -o json`, the parser would again take -o as the value of --timeout.
             flags = [param for param in context.command.params if param.default is False]
             context.command.params = flags
-    cli.apply_global_options(context)
+    for param in root.command.params:
+        if not param.is_eager:  # --version would run
+            param.handle_parse_result(root, values, [])
+    cli.apply_global_options(root)
     return context.command.name if context.parent else None
 
 
 def _with_hint(error: Any, command: str | None, given: list[str]) -> UsageError:
     """Convert typer's error to a UsageError, with the hint that fits best."""
+    if isinstance(error, typer.BadParameter):
+        return _wrong_value_error(error, command, given)
     message = error.format_message()
     if not message.endswith((".", "?")):
         message += "."
@@ -120,16 +132,30 @@ def _with_hint(error: Any, command: str | None, given: list[str]) -> UsageError:
             # AUTH is taken as the file, and x is the extra word.
             message = "'--' is missing before the command."
         return usage_error(message, hint)
-    if command == "migrate" and _value_of("--existing", given) in ("keep", "replace"):
-        message = "'migrate' cannot keep the target's keys, because it makes the target an exact copy."
-        hint = "to add keys to those in the target, stop the writers and use 'clusterboot restore' instead"
-        return usage_error(message, hint)
     has_placeholder = any("{" in word for word in extra_words)
     if command == "up" and extra_words and (has_dashes or has_placeholder):
         hint = "a stop command comes after the file and '--': clusterboot up FILE --rebalance -- COMMAND"
         return usage_error(message, hint)
-    hint = f"run 'clusterboot {command} --help'" if command else "run 'clusterboot --help'"
-    return usage_error(message, hint)
+    return usage_error(message, _help_hint(command))
+
+
+def _wrong_value_error(error: Any, command: str | None, given: list[str]) -> UsageError:
+    """Return the error for a value that typer cannot convert. typer's message may quote the value."""
+    if command == "migrate" and _value_of("--existing", given) in ("keep", "replace"):
+        message = "'migrate' cannot keep the target's keys, because it makes the target an exact copy."
+        hint = "to add keys to those in the target, stop the writers and use 'clusterboot restore' instead"
+        return usage_error(message, hint)
+    reason = error.message.removeprefix("Value error, ").rstrip(".")
+    reason = _QUOTED.sub(lambda quoted: quoted[1] + mask_password(quoted[2]) + quoted[1], reason)
+    param = error.param
+    if cli.source_of(error.ctx, param.name) == "ENVIRONMENT":
+        return usage_error(f"Invalid value in {param.envvar}: {reason}.", f"correct or unset {param.envvar}")
+    label, _, _ = param.get_error_hint().partition(" (env var")
+    return usage_error(f"Invalid value for {label}: {reason}.", _help_hint(command))
+
+
+def _help_hint(command: str | None) -> str:
+    return f"run 'clusterboot {command} --help'" if command else "run 'clusterboot --help'"
 
 
 def _value_of(option: str, given: list[str]) -> str | None:

@@ -466,10 +466,16 @@ def test_a_command_without_two_dashes_gets_a_hint(words: str) -> None:
     [
         ("plan FILE --format x", "'--format': 'x' is not one of 'table', 'json', 'commands', 'mermaid'."),
         ("ls -o xml", "'--output' / '-o': 'xml' is not one of 'text', 'json'."),
-        ("status FILE --timeout abc", "'--timeout': it is not a number."),
-        ("status FILE --timeout 0", "'--timeout': it must be at least 0.1."),
-        ("up FILE --timeout nan", "'--timeout': it must be at least 0.1."),
-        ("run --replicas 1.5 -- true", "'--replicas': it is not a whole number."),
+        (
+            "status FILE --timeout abc",
+            "'--timeout': Input should be a valid number, unable to parse string as a number.",
+        ),
+        ("status FILE --timeout 0", "'--timeout': Input should be greater than or equal to 0.1."),
+        ("up FILE --timeout nan", "'--timeout': Input should be greater than or equal to 0.1."),
+        (
+            "run --replicas 1.5 -- true",
+            "'--replicas': Input should be a valid integer, unable to parse string as an integer.",
+        ),
         ("run a b -- true", "unexpected argument: b."),
         ("ls a", "unexpected argument: a."),
         ("call FILE CONFIG SET requirepass hunter2", "'--' is missing before the command."),
@@ -514,11 +520,11 @@ def test_a_code_is_explained_with_the_entry_of_the_docs() -> None:
 @pytest.mark.parametrize(
     ("words", "unneeded"),
     [
-        ("explain ghost -o json", "pydantic rich yaml asyncio redis"),
-        ("validate FILE", "pydantic asyncio redis clusterboot.core.diagnosis"),
-        ("schema", "pydantic rich yaml asyncio redis"),
-        ("ls -o json", "pydantic rich yaml asyncio redis"),
-        ("plan FILE -o json --strategy chain", "pydantic rich asyncio redis concurrent.futures"),
+        ("explain ghost -o json", "rich yaml asyncio redis"),
+        ("validate FILE", "asyncio redis clusterboot.core.diagnosis"),
+        ("schema", "rich yaml asyncio redis"),
+        ("ls -o json", "rich yaml asyncio redis"),
+        ("plan FILE -o json --strategy chain", "rich asyncio redis concurrent.futures"),
     ],
 )
 def test_a_command_loads_only_what_it_needs(file: Path, words: str, unneeded: str) -> None:

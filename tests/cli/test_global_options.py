@@ -57,9 +57,14 @@ def test_every_form_works_in_every_position(
         ("--log run call -x -ojson -- -otext", "call", "No such option: -x."),
         ("up --ask-pass=hunter2 -ojson", "up", "Option '--ask-pass' does not take a value."),
         ("up t.yaml --ask-pass hunter2 -ojson", "up", "--ask-pass takes no value."),
-        ("up --timeout -o json", "up", "'--timeout': it is not a number."),
+        ("up --timeout -o json", "up", "'--timeout': Input should be a valid number"),
         ("ls -ojson --log", "ls", "Option '--log' requires an argument."),
         ("plan --format=ops:hunter2@a -ojson", "plan", "'*****@a' is not one of"),
+        ("plan --format=it's:hunter2@a -ojson", "plan", '"*****@a" is not one of'),
+        ("""plan --format='a"b:hunter2@a -ojson""", "plan", "'*****@a' is not one of"),
+        ("up --timeout ops:hunter2@a -ojson", "up", "Invalid value for '--timeout': "),
+        ("backup --ask-pass hunter2 -ojson", "backup", "--ask-pass takes no value"),
+        ("restore --ask-pass hunter2 -ojson", "restore", "--ask-pass takes no value"),
         ("ls ops:hunter2@a -ojson", "ls", "unexpected argument: *****@a."),
         ("ops:hunter2@a -ojson", "clusterboot", "No such command '*****@a'."),
         ("stauts -ojson", "clusterboot", "Did you mean 'status'?"),
@@ -87,3 +92,21 @@ def test_the_last_option_wins_and_two_dashes_end_the_options(tmp_path: Path) -> 
     env = {"CLUSTERBOOT_OUTPUT": "xml", "CLUSTERBOOT_QUIET": "Off"}
     outcome = clusterboot("-ojson", "validate", "-otext", "--", "-q", cwd=tmp_path, env=env)
     assert outcome.out.startswith("-q is valid: 3 nodes"), outcome
+
+
+@pytest.mark.parametrize(
+    ("variable", "reason"),
+    [("OUTPUT", "'*****@a' is not one of"), ("QUIET", "valid boolean"), ("TIMEOUT", "valid number")],
+)
+def test_a_wrong_value_in_a_variable_names_the_variable(variable, reason):
+    name = f"CLUSTERBOOT_{variable}"
+    outcome = clusterboot("status", "t.yaml", env={name: "ops:hunter2@a"})
+    assert outcome.exit == 2
+    assert outcome.err.startswith(f"error: Invalid value in {name}: ")
+    assert reason in outcome.err
+    assert f"correct or unset {name}" in outcome.err
+    assert "hunter2" not in outcome.err
+
+
+def test_an_option_before_the_command_wins_over_its_variable():
+    assert clusterboot("-ojson", "ls", env={"CLUSTERBOOT_OUTPUT": "text"}).json()["clusters"] == []

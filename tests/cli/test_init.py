@@ -82,7 +82,7 @@ def test_a_dash_is_stdout_and_json_has_the_text(tmp_path: Path) -> None:
         ("--nodes x", "--nodes: 'x' has no port; use host:port"),
         ("--nodes a:1,a:1", "--nodes: 'a:1' is listed twice."),
         ("--local 3 --replicas 3", "replicas: 3 needs at least 4 nodes, but the file lists 3."),
-        ("--local 0", "Invalid value for '--local': it must be at least 1."),
+        ("--local 0", "Invalid value for '--local': Input should be greater than or equal to 1."),
         ("--local 3 --nodes a:1", "--nodes and --local cannot be combined."),
         ("--from a:1 --replicas 1", "--from and --replicas cannot be combined."),
         ("--from a:1-2", "--from accepts only one address."),

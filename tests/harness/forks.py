@@ -35,6 +35,7 @@ ROOT = Path(__file__).resolve().parents[2]
 # Modules that clusterboot imports lazily.
 _PRELOADED = (
     *("asyncio", "concurrent.futures.thread", "ssl", "yaml", "redis.asyncio"),
+    *("importlib.metadata", "pydantic.functional_validators", "pydantic.type_adapter", "pydantic.types"),
     *("rich.console", "rich.live", "rich.progress", "rich.table", "rich.text", "tests.harness.servers"),
 )
 # The network of this thread, which tests/harness/netns.py changes.
