@@ -9,7 +9,7 @@
 # make readme follows the README from a clone and from the wheel, and runs each command. It uses ports 7001-7006.
 # make newest-python does that with the wheel on the newest Python, and runs the fast tests there.
 # make pypi rebuilds the packages of make package, with the description and the manual that PyPI gets.
-# The rest: make redis-py (the client with the oldest redis-py), make containers (Docker Compose and the image),
+# The rest: make redis-py (the oldest redis-py, and hiredis), make containers (Docker Compose and the image),
 # make soak (the long tests, more kinds of servers, and make mutants), make bench (the benchmarks), make pictures
 # (for the docs), make package (the package, and every way to install it), make workflows (actionlint, which
 # needs micromamba), make format, make clean.
@@ -67,10 +67,13 @@ check: $(VENV)/.developing
 	$(BIN)/ruff format --check
 	$(BIN)/mypy
 
-# Reruns the client tests. pip installs that redis-py into a separate directory, which goes first on the path.
+# Reruns the client tests with the oldest redis-py, and then with hiredis, which an application may have installed.
+# pip installs each into a separate directory, which goes first on the path.
+CLIENT_TESTS := $(PYTEST) -m "not soak" -n $(WORKERS) tests/wire tests/servers/up/test_redis_py.py
 redis-py: $(VENV)/.redis-py $(VENV)/.servers
-	PYTHONPATH=$(CURDIR)/$(VENV)/redis-py CLUSTERBOOT_REDIS_PY=$(OLDEST_REDIS_PY). $(PYTEST) -m "not soak" -n $(WORKERS) \
-		tests/wire tests/servers/up/test_ready.py tests/servers/all_commands/test_secrets.py
+	PYTHONPATH=$(CURDIR)/$(VENV)/redis-py CLUSTERBOOT_REDIS_PY=$(OLDEST_REDIS_PY). $(CLIENT_TESTS) \
+		tests/servers/up/test_ready.py tests/servers/all_commands/test_secrets.py
+	PYTHONPATH=$(CURDIR)/$(VENV)/hiredis CLUSTERBOOT_HIREDIS=1 $(CLIENT_TESTS)
 
 clients: $(VENV)/.clients $(VENV)/.servers
 	$(PYTEST) --tb=short tests/libraries/checks.py tests/libraries/example.py
@@ -162,6 +165,7 @@ $(VENV)/.all-servers: tests/harness/fetch.py $(VENV)/.developing
 
 $(VENV)/.redis-py: $(VENV)/.developing Makefile
 	$(BIN)/python -m pip install --quiet --no-deps --upgrade --target $(VENV)/redis-py 'redis==$(OLDEST_REDIS_PY).*'
+	$(BIN)/python -m pip install --quiet --upgrade --target $(VENV)/hiredis hiredis
 	@touch $@
 
 # GLIDE gets a separate directory, because one of its dependencies would add a plugin to every pytest run.

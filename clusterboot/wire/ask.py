@@ -76,6 +76,11 @@ class Asker(Protocol):
         Without a `timeout`, the limit is ANSWER_SECONDS, or as long as `outages` waits for this node.
         """
 
+    async def ask_raw(
+        self, name: str, *commands: Command, timeout: float | None = ..., pacing: Pacing | None = ...
+    ) -> list[Reply]:
+        """Like `ask`, but faster, for commands or replies that name thousands of keys."""
+
     async def ask_or_withdraw(self, name: str, command: Command) -> Reply:
         """Like `ask`, but this machine stops resending the command once the caller has given up."""
 

@@ -251,28 +251,45 @@ class Fleet:
         if the node is unreachable, rejects the credentials or does not answer in time. The next `ask` then
         reconnects.
         """
-        if timeout is None:
-            if self.outages.waits_out(name, Cause.SILENT):
-                return await self._ask_through_outages(name, commands, pacing)
-            timeout = ANSWER_SECONDS
         prefetched = self._prefetched.pop((name, commands), None)
         if prefetched is None:
-            return await self._ask(self._links[name], commands, timeout, pacing)
+            return await self._ask_node(name, commands, timeout, pacing)
         was_running = not prefetched.done()
         await asyncio.wait([prefetched], timeout=_PREFETCH_SECONDS)
         failed_just_now = was_running and prefetched.done() and prefetched.exception() is not None
         if failed_just_now:
             # Ask again. The prefetch may have timed out only because this process was busy importing modules.
-            return await self._ask(self._links[name], commands, timeout, pacing)
+            return await self._ask_node(name, commands, timeout, pacing)
         return await prefetched
 
-    async def _ask_through_outages(
-        self, name: str, commands: tuple[Command, ...], pacing: Pacing | None
+    async def ask_raw(
+        self, name: str, *commands: Command, timeout: float | None = None, pacing: Pacing | None = None
     ) -> list[Reply]:
+        """Like `ask`, but faster, for commands or replies that name thousands of keys.
+
+        It uses the same socket, with `raw_codec` in place of redis-py's encoder and parser.
+        """
+        return await self._ask_node(name, commands, timeout, pacing, raw=True)
+
+    async def _ask_node(
+        self,
+        name: str,
+        commands: tuple[Command, ...],
+        timeout: float | None,
+        pacing: Pacing | None,
+        *,
+        raw: bool = False,
+    ) -> list[Reply]:
+        """Run commands over a node's main link. Without a `timeout`, an outage may be waited out."""
+        ask = partial(self._ask, self._links[name], commands, pacing=pacing, raw=raw)
+        if timeout is not None:
+            return await ask(timeout)
+        if not self.outages.waits_out(name, Cause.SILENT):
+            return await ask(ANSWER_SECONDS)
         options = drop_detection() if self.outages.waits_out(name, Cause.HUNG_UP) else ()
 
         async def attempt() -> list[Reply]:
-            replies = await self._ask(self._links[name], commands, OUTAGE_SECONDS, pacing, options=options)
+            replies = await ask(OUTAGE_SECONDS, options=options)
             raise_if_not_run(name, replies, BUSY)
             return replies
 
@@ -310,13 +327,14 @@ class Fleet:
             if not all_connected:  # fall back to the node's main connection
                 return await self.ask(name, *commands, timeout=timeout)
             pairs = list(zip(links, parts, strict=True))
-            # Encode everything first, so that nothing delays the writes.
+            # Pack everything first, so that nothing delays the writes.
             writes = []
             for link, part in pairs:
                 if link.connection:
-                    writes.append(link.connection.prepare_write(part))
-            for write in writes:
-                write()
+                    writes.append((link.connection, link.connection.pack(part)))
+            for connection, packed in writes:
+                with suppress(RedisError, OSError):  # reading the replies fails too, and explains why
+                    await connection.send(packed)
             requests = [self._ask(link, part, timeout, pacing=None, sent=True) for link, part in pairs]
             results = await asyncio.gather(*requests, return_exceptions=True)
         replies_by_link: list[list[Reply]] = []
@@ -342,6 +360,7 @@ class Fleet:
         pacing: Pacing | None,
         *,
         sent: bool = False,
+        raw: bool = False,
         options: Sequence[SocketOption] = (),
     ) -> list[Reply]:
         """Run commands over one link. `sent` means that the caller has already written the commands.
@@ -388,6 +407,7 @@ class Fleet:
                         on_progress=extend_timeout,
                         recorder=recorder,
                         sent=sent,
+                        raw=raw,
                     )
             except TimeoutError as timed_out:
                 if timed_out.errno:  # the kernel has given up on the connection, before `timeout`

@@ -1,8 +1,7 @@
-"""A single connection to a node. redis-py connects and authenticates, and `ReplyReader` reads the replies.
+"""A single connection to a node. redis-py connects, packs and sends the commands, and parses the replies.
 
-`Connection` subclasses redis-py's AbstractConnection. The only private redis-py names that it uses are
-`_connect`, `_host_error`, `_reader` and `_writer`. redis-py's parsers are unsuitable because they strip codes
-such as NOAUTH from error replies, close the connection on LOADING, and trust every declared length.
+No other module uses private names of redis-py. This one uses `_AsyncRESP2Parser`, and `_connect`,
+`_host_error`, `_reader` and `_writer` of AbstractConnection.
 """
 
 from __future__ import annotations
@@ -11,56 +10,43 @@ import asyncio
 import socket
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
-from functools import partial
+from itertools import chain
 from math import inf
-from typing import Any
+from typing import Any, cast
 
+from redis._parsers import _AsyncRESP2Parser
 from redis.asyncio.connection import AbstractConnection
-from redis.exceptions import ResponseError
+from redis.exceptions import InvalidResponse, RedisError, ResponseError
 
 from clusterboot.base.addresses import is_unix_socket
+from clusterboot.base.wording import MEGABYTE
 from clusterboot.base.x509 import Certificate
 from clusterboot.errors import NodeFailed, Problem
 from clusterboot.wire.ask import Pacing, now
+from clusterboot.wire.limited_stream import LimitedStream, ReplyTooLong, limits_for
+from clusterboot.wire.nested import MAX_DEPTH
 from clusterboot.wire.node_commands import command_name
-from clusterboot.wire.raw import write_chunks
+from clusterboot.wire.raw_codec import RawCodec
 from clusterboot.wire.replies import (
+    KEEP_BYTES,
     Command,
-    FilteredCommand,
     Rejected,
     Reply,
     explain_reply,
     hide_secrets,
     too_long_problem,
 )
-from clusterboot.wire.resp import KEEP_BYTES, ReplyReader, ReplyTooLong, encode
 from clusterboot.wire.tls import peer_certificates
 from clusterboot.wire.traffic import Recorder
 
-# A request that contains one of these commands gets higher limits for its replies (see `resp`). The commands
-# return key names, values, functions, clients or slot migrations. A client cannot keep such replies small:
-# - No server lets a client cap their size in bytes, and a single key name or element may have 512 MB.
-# - MEMORY USAGE cannot predict their size, because it only samples a value.
-# - Even a scan returns a whole value in one go if the value is compactly encoded.
-_USER_DATA_COMMANDS = {
-    "CLUSTER GETKEYSINSLOT",
-    "SCAN",
-    "DUMP",
-    "LRANGE",
-    "ZRANGE",
-    "HSCAN",
-    "HMGET",
-    "SSCAN",
-    "SMISMEMBER",
-    "XRANGE",
-    "XINFO",
-    "XPENDING",
-    "FUNCTION LIST",
-    "CLIENT LIST",
-    "CLUSTER GETSLOTMIGRATIONS",
-    "CLUSTER MIGRATION",
-    "CLUSTER SLOT-STATS",  # a few hundred kB, but with more elements than other replies may have
-}
+
+class _Parser(_AsyncRESP2Parser):
+    """redis-py's Python parser, even if hiredis is installed. hiredis accepts RESP3 and has no limits."""
+
+    @classmethod
+    def parse_error(cls, response: str) -> Rejected:
+        """Make an error reply a value. redis-py would strip its code, and hang up on LOADING or NOAUTH."""
+        return Rejected(response)
 
 
 class Connection(AbstractConnection):
@@ -70,13 +56,9 @@ class Connection(AbstractConnection):
         self, ip: str, port: int, username: str | None, password: str | None, tls: dict[str, Any]
     ) -> None:
         """Take a numeric address or the path of a Unix socket, and the TLS arguments of `open_connection`."""
-        if not password:
-            username = None  # without a password, send no AUTH at all
-        # The base class keeps the credentials, and its `connect` logs in with them.
         super().__init__(
-            # Without a username, redis-py sends the old form of AUTH, which also works before Redis 6.
-            username=username,
-            password=password,
+            parser_class=_Parser,
+            decode_responses=True,
             protocol=2,
             socket_timeout=None,
             socket_connect_timeout=None,
@@ -85,7 +67,13 @@ class Connection(AbstractConnection):
         # Clear these attributes so that redis-py skips CLIENT SETINFO, which a node might reject. redis-py 7
         # reads driver_info, and earlier versions read lib_name and lib_version.
         self.driver_info = self.lib_name = self.lib_version = None
-        self.user = username or "default"
+        self.user = "default"
+        self._login: Command = ()
+        if username and password:
+            self.user = username
+            self._login = ("AUTH", username, password)
+        elif password:
+            self._login = ("AUTH", password)  # this form also works before Redis 6
         self._ip = ip
         self._port = port
         self._tls = tls
@@ -94,11 +82,25 @@ class Connection(AbstractConnection):
         self._on_step: Callable[[], None] = lambda: None
 
     async def open(self, on_step: Callable[[], None]) -> None:
-        """Connect and log in. `on_step` is called after the TCP handshake, and after any TLS handshake."""
+        """Connect and log in. `on_step` is called after the TCP handshake, and after any TLS handshake.
+
+        Raises ResponseError with the node's reply if it rejects the login.
+        """
         self._on_step = on_step
         await self.connect()  # type: ignore[no-untyped-call]  # redis-py has no type here
+        if self._login:  # redis-py's own login would drop the text of a `Rejected` reply
+            await self.send(self.pack([self._login]))
+            reply = await self.receive()
+            if isinstance(reply, Rejected):
+                raise ResponseError(reply)
+            if reply != "OK":
+                raise ValueError("not a reply to AUTH")
 
     async def _connect(self) -> None:
+        # redis-py reconnects if it is to send on a closed connection. The rest of a request would then run
+        # without its login, SELECT or MULTI.
+        if self.accepted:
+            raise ConnectionResetError("the connection is closed")
         if is_unix_socket(self._ip):
             self.streams = await asyncio.open_unix_connection(self._ip)
         elif self._tls:
@@ -110,8 +112,9 @@ class Connection(AbstractConnection):
             self.streams = await asyncio.open_connection(sock=tcp, ssl_handshake_timeout=inf, **self._tls)
         else:
             self.streams = await asyncio.open_connection(self._ip, self._port)
-        self._reader, self._writer = self.streams
-        self._replies = ReplyReader(self._reader)
+        reader, self._writer = self.streams
+        self.incoming = LimitedStream(reader)
+        self._reader = cast(asyncio.StreamReader, self.incoming)  # the parser reads from this
         self.accepted = True
         self._on_step()
 
@@ -122,48 +125,39 @@ class Connection(AbstractConnection):
         """Return the fields that redis-py shows in a connection's repr."""
         return [("host", self._ip), ("port", self._port)]
 
-    async def send(
-        self, commands: Sequence[Command], on_progress: Callable[[], None], *, user_data: bool
-    ) -> None:
-        """Send `commands` in one go. Each produces one reply, which `receive` reads.
+    def pack(self, commands: Sequence[Command]) -> bytes:
+        """Return `commands` as RESP, with each word as it is."""
+        # redis-py splits a command's first word at spaces, which would turn the unknown command
+        # 'FLUSHALL SYNC' into a real one. An empty first word splits into nothing, and so shields the next.
+        return b"".join(self.pack_commands([("", *command) for command in commands]))
 
-        `user_data` means that the replies contain user data. `on_progress` is called for each megabyte that
-        is sent, and for each megabyte of user data that is received.
+    async def send(self, packed: bytes, on_progress: Callable[[], None] = lambda: None) -> None:
+        """Send packed commands, and call `on_progress` after each megabyte."""
+        _, writer = self.streams
+        for start in range(0, len(packed), MEGABYTE):
+            if start:
+                on_progress()
+            # If the connection has failed, this raises the reason, such as a TLS alert. redis-py would not.
+            await writer.drain()
+            await self.send_packed_command(packed[start : start + MEGABYTE])
+
+    async def receive(self) -> Reply:
+        """Return the next reply. Error replies are `Rejected` values.
+
+        Raises ReplyTooLong if the reply exceeds a limit, and a plain ValueError if it is not valid RESP2.
         """
-        if user_data:
-            self._replies.reset_limits(on_progress)  # a callback also selects the higher limits
-        else:
-            self._replies.reset_limits()
-        assert self._writer is not None, "connect comes first"
-        writer = self._writer  # `abort` may clear the attribute in the meantime
-        await write_chunks(writer, encode(commands), on_progress)
-        await writer.drain()
-
-    def prepare_write(self, commands: Sequence[Command]) -> Callable[[], None]:
-        """Encode `commands` in advance, and return a function that only has to write them."""
-        self._replies.reset_limits()
-        assert self._writer is not None, "connect comes first"
-        return partial(self._writer.write, encode(commands))
-
-    async def receive(self, limit: int = 1, line_filter: str = "") -> list[Reply]:
-        """Wait for the next reply, and return it with any others that have arrived, up to `limit` in total.
-
-        `line_filter` applies only to the first reply. `ReplyReader.read` describes the filter and the errors.
-        """
-        first = await self._replies.read(line_filter)
-        return [first, *self._replies.read_buffered(limit - 1)]
-
-    async def read_response(self, *_: Any, **__: Any) -> Any:
-        """Return the next reply, or raise it if it is an error. redis-py calls this for the AUTH reply."""
-        [reply] = await self.receive()
-        if isinstance(reply, Rejected):
-            raise ResponseError(reply)
+        try:
+            reply: Reply = await self.read_response()
+        except (InvalidResponse, RecursionError):
+            raise ValueError("not a valid RESP2 reply") from None  # the error may quote the reply
+        if isinstance(reply, list) and _depth(reply) > MAX_DEPTH:
+            raise ValueError("reply is nested too deeply")
         return reply
 
     @property
     def closed(self) -> bool:
         """Whether the node has closed the connection."""
-        return self._reader is not None and self._reader.at_eof()
+        return self.is_connected and self.streams[0].at_eof()
 
     @property
     def descriptor(self) -> int:
@@ -186,6 +180,16 @@ class Connection(AbstractConnection):
     async def disconnect(self, *_: Any, **__: Any) -> None:
         """Call `abort`. redis-py calls this method after errors, and the inherited version would wait."""
         self.abort()
+
+
+def _depth(reply: Reply) -> int:
+    """Return how many levels of lists a reply has."""
+    depth = 0
+    values: Iterable[Reply] = [reply]
+    while lists := [value for value in values if isinstance(value, list)]:
+        depth += 1
+        values = chain.from_iterable(lists)
+    return depth
 
 
 async def _connected_socket(ip: str, port: int) -> socket.socket:
@@ -211,19 +215,23 @@ async def exchange(
     recorder: Recorder | None,
     *,
     sent: bool = False,
+    raw: bool = False,
 ) -> list[Reply]:
     """Send commands to `node` and return the replies.
 
-    `on_progress` is called whenever replies arrive, and during long transfers (see `Connection.send`).
+    `on_progress` is called whenever replies arrive, and for each megabyte that is sent or received.
     `secrets` are hidden in error replies. `recorder` receives every command and reply. `sent` means that the
-    commands have already been sent.
+    commands have already been sent. With `raw`, redis-py neither packs nor parses (see `Fleet.ask_raw`).
     """
     if pacing is None:
         pacing = Pacing(commands=max(1, len(commands)))  # a single packet
     packet_size = pacing.commands
     packet_starts = range(0, len(commands), packet_size)
     packets = deque(commands[start : start + packet_size] for start in packet_starts)
-    user_data = _returns_user_data(commands)
+    incoming = connection.incoming
+    incoming.begin_request(limits_for(commands), on_progress)
+    codec = RawCodec(incoming) if raw else connection
+    reported_bytes = 0
     # Send the next packet only when at most this many commands are unanswered. Otherwise more than
     # `pacing.depth` packets would be in flight.
     max_unanswered = packet_size * (pacing.depth - 1)
@@ -241,44 +249,33 @@ async def exchange(
             if recorder is not None:
                 recorder.on_send(len(packet))
             if not sent:  # otherwise the caller has already written the commands
-                await connection.send(packet, on_progress, user_data=user_data)
+                await connection.send(codec.pack(packet), on_progress)
             sent_count += len(packet)
             continue
         command = commands[len(replies)]  # the oldest command without a reply
-        line_filter = command.line_filter if isinstance(command, FilteredCommand) else ""
         try:
-            received = await connection.receive(unanswered_count, line_filter)
-        except (OSError, ValueError) as error:
+            reply = await codec.receive()
+        except (RedisError, OSError, ValueError) as error:
             if problem := _explain_missing_reply(error, node, command, replies):
                 raise NodeFailed(problem) from error
             raise
-        if isinstance(received[0], Rejected):  # `receive` returns an error only as the first reply
-            text = hide_secrets(secrets, received[0])
-            received[0] = Rejected(text, user=connection.user, command=command_name(command))
+        if isinstance(reply, Rejected):
+            text = hide_secrets(secrets, reply)
+            reply = Rejected(text, user=connection.user, command=command_name(command))
             packets.clear()  # send no more packets after an error
-        replies += received
+        replies.append(reply)
         if recorder is not None:
-            recorder.on_replies(received)
-        on_progress()
+            recorder.on_reply(reply)
+        if incoming.received > reported_bytes:  # only once for replies that arrived together
+            reported_bytes = incoming.received
+            on_progress()
     return replies
-
-
-def _returns_user_data(commands: Sequence[Command]) -> bool:
-    """Return whether any of the commands is in `_USER_DATA_COMMANDS`."""
-    # A command's name has at most two words, so commands with the same first two words need only one lookup.
-    # A filtered command never counts as user data. Its reply has no size limit, and each megabyte of user
-    # data extends the timeout, so the reply could extend the timeout forever.
-    distinct_starts = {command[:2] for command in commands if type(command) is not FilteredCommand}
-    for start in distinct_starts:  # noqa: SIM110 - a generator would add a call for each key
-        if command_name(start) in _USER_DATA_COMMANDS:
-            return True
-    return False
 
 
 def _explain_missing_reply(
     error: Exception, node: str, command: Command, replies: list[Reply]
 ) -> Problem | None:
-    """Return why `command` got no reply, if the node or the reply reader gave a reason."""
+    """Return why `command` got no reply, if the node gave a reason or the reply exceeded a limit."""
     if replies and isinstance(replies[0], Rejected):
         # The server sent an error and then hung up. It does that when it has too many clients, and in
         # protected mode.

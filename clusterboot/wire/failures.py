@@ -53,7 +53,7 @@ _REASON_BY_ALERT = {
 
 
 def explain_failure(error: BaseException, node: Node, ip: str, tls: Tls | None) -> Problem:
-    """Explain an exception from redis-py, the network or the reply reader.
+    """Explain an exception from redis-py, the network or a parser.
 
     `ip` is the address that was tried. It is empty if no address has been tried yet.
 
@@ -72,7 +72,7 @@ def explain_failure(error: BaseException, node: Node, ip: str, tls: Tls | None) 
 
 
 def _network_problem(exception: BaseException, node: Node, ip: str, tls: Tls | None) -> Problem | None:
-    """Explain an exception from the network or the reply reader. Return None for any other exception."""
+    """Explain an exception from the network or a parser. Return None for any other exception."""
     if isinstance(exception, socket.gaierror):
         hint = "check the name and this machine's name server"
         text = "cannot be found because its hostname does not resolve."

@@ -5,6 +5,7 @@ from __future__ import annotations
 from io import BytesIO
 from typing import TypeAlias
 
+from clusterboot.base.wording import MEGABYTE
 from clusterboot.wire.replies import Rejected
 
 Nested: TypeAlias = "bytes | int | Rejected | list[Nested] | None"
@@ -19,8 +20,8 @@ _KINDS_WITH_LENGTH = (_STRING, _LIST)
 # The length to use for an integer, a status or an error. Like nil, these values have only one line.
 _NO_BODY = -1
 # Lists may be nested this deep. That leaves room for the reply to COMMAND, which has ten levels.
-_MAX_DEPTH = 16
-_MAX_LINE_BYTES = 2**16
+MAX_DEPTH = 16
+MAX_LINE_BYTES = 2**16
 # No value is shorter than its kind and a line end.
 MIN_VALUE_BYTES = 3
 # Looking up the header of a short string or list is three times as fast as parsing it.
@@ -30,6 +31,28 @@ _LIST_LENGTHS = {b"*%d\r\n" % length: length for length in range(256)}
 
 class _Incomplete(Exception):
     """The data ends too early. The exception's argument is the minimum size that the data must have."""
+
+
+class ReplyParser:
+    """Parses replies as their bytes arrive. The next reply needs at least `missing` more bytes."""
+
+    def __init__(self) -> None:
+        self._unparsed = BytesIO()
+        self.missing = 1
+
+    def feed(self, data: bytes) -> list[Nested]:
+        """Take the next bytes, and return the replies that they complete. Raises ValueError."""
+        self._unparsed.write(data)
+        # An incomplete list is parsed again from its start. So do not try a big one that cannot be complete.
+        if self._unparsed.tell() > MEGABYTE and not data.endswith(b"\n"):
+            self.missing = 1
+            return []
+        data = self._unparsed.getvalue()  # this makes no copy, and frees the argument
+        values, ends, self.missing = parse_values(data)
+        if ends:
+            self._unparsed = BytesIO()
+            self._unparsed.write(data[ends[-1] :])
+        return values
 
 
 def parse_values(data: bytes) -> tuple[list[Nested], list[int], int]:
@@ -75,7 +98,7 @@ def _read_items(stream: BytesIO, size: int, count: int, depth: int) -> list[Nest
 
 def _read_value(stream: BytesIO, size: int, line: bytes, depth: int) -> Nested:
     """Read the rest of the value that begins with `line`."""
-    if len(line) > _MAX_LINE_BYTES:
+    if len(line) > MAX_LINE_BYTES:
         raise ValueError("line is too long")
     if not line.endswith(b"\n"):
         raise _Incomplete(size + 1)
@@ -91,7 +114,7 @@ def _read_value(stream: BytesIO, size: int, line: bytes, depth: int) -> Nested:
         string = stream.read(length)
         stream.seek(end)
         return string
-    if kind == _LIST and length >= 0 and depth < _MAX_DEPTH:
+    if kind == _LIST and length >= 0 and depth < MAX_DEPTH:
         earliest_end = stream.tell() + length * MIN_VALUE_BYTES
         if earliest_end > size:
             raise _Incomplete(earliest_end)

@@ -1,6 +1,7 @@
 """A connection that carries raw bytes, for transferring whole keys and RDB files.
 
-`Fleet.ask` is unsuitable because it decodes every reply, which halves the speed of a copy.
+It does not use redis-py, which costs about 25 times as much per command, and cannot tell the offsets in a
+replication stream.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from typing import TypeAlias, cast
 from clusterboot.base.deadline import note_progress, progress_counter
 from clusterboot.base.wording import count_of
 from clusterboot.errors import NodeFailed, Problem
-from clusterboot.wire.nested import MIN_VALUE_BYTES, Nested, parse_values
+from clusterboot.wire.nested import MAX_LINE_BYTES, MIN_VALUE_BYTES, Nested, ReplyParser
 from clusterboot.wire.replies import Rejected, raise_errors
 from clusterboot.wire.reply_limit import FreeMemory, ReplyLimit
 from clusterboot.wire.socket_options import drop_detection, turn_on
@@ -39,7 +40,6 @@ _SMALL_REQUEST_BYTES = 2**15
 _SAMPLE_BYTES = 256
 _SAMPLED_PIECES = 3
 _CHUNK_BYTES = 2**20
-_MAX_LINE_BYTES = 2**16
 _CACHED_SIZES = 1000
 _OK = b"+OK\r\n"
 _SIZE_BY_HEADER = {b"$%d" % size: size for size in range(_CACHED_SIZES)}
@@ -125,7 +125,7 @@ def any_rejected(replies: Iterable[Nested]) -> bool:
     return Rejected in set(map(type, replies))  # no Python code per reply
 
 
-async def write_chunks(
+async def _write_chunks(
     writer: asyncio.StreamWriter, data: bytes | memoryview, on_progress: Callable[[], object]
 ) -> None:
     """Write `data`, and call `on_progress` after each megabyte, because big values outlast any timeout."""
@@ -225,7 +225,7 @@ class RawConnection:
         async with self._translate_errors():
             with send_queue_watch:
                 for piece in pieces:
-                    await write_chunks(self._writer, piece, on_sent)
+                    await _write_chunks(self._writer, piece, on_sent)
                 replies = await self._read_replies(label, count, limit, on_received, on_big_reply)
         self._log(label, size=size, count=count, replies=replies, start=start)
         return replies
@@ -235,23 +235,20 @@ class RawConnection:
     ) -> list[Nested]:
         """Like `ask`, but slower, and for any commands. The replies may be nested lists."""
         start = asyncio.get_running_loop().time()
-        rest = b""  # received, but not parsed yet
-        missing = 1  # the next reply needs at least this many more bytes
+        parser = ReplyParser()
         replies: list[Nested] = []
         request = commands if isinstance(commands, bytes) else b"".join(commands)
         limit = ReplyLimit(self.node, label, count, free_memory)
+
+        def on_received(size: int) -> None:
+            limit.received += size
+            note_progress()
+
         async with self._translate_errors():
             self._writer.write(request)
             while len(replies) < count:
-                limit.check(missing)
-                unparsed_size = len(rest)
-                rest = await self._read_more(rest, missing, lambda _: note_progress())
-                limit.received += len(rest) - unparsed_size
-                values, ends, missing = parse_values(rest)
-                replies += values
-                if ends:
-                    parsed_size = ends[-1]
-                    rest = rest[parsed_size:]
+                limit.check(parser.missing)
+                replies += parser.feed(await self._read_more(b"", parser.missing, on_received))
         self._log(label, size=len(request), count=count, replies=replies, start=start)
         if not any_rejected(replies):  # quicker than the loop below
             return replies
@@ -434,7 +431,7 @@ class RawConnection:
                     full_size = len(line) + 2 + size + 2  # the header and the string, each with its \r\n
                     return rest, full_size - len(rest), extra_reply_count
             replies.append(value)
-        if len(partial_line) > _MAX_LINE_BYTES:
+        if len(partial_line) > MAX_LINE_BYTES:
             raise ValueError("line is too long")
         return partial_line, 1, extra_reply_count
 

@@ -15,6 +15,10 @@ from clusterboot.wire.node_commands import acl_rules_for, command_name
 Command = tuple[str, ...]
 Reply: TypeAlias = "str | int | list[Reply] | Rejected | None"
 
+# Keys are binary. This error handler decodes bytes that are not valid UTF-8 as lone surrogates, so that they
+# can be sent back unchanged. `render/words` and `render/json` escape the surrogates.
+KEEP_BYTES = "surrogateescape"
+
 MAX_SHOWN_LENGTH = 300
 # Shorter passwords are not hidden in error replies, because they would also match inside other words.
 _MIN_HIDDEN_LENGTH = 4
@@ -152,22 +156,6 @@ class Login(str):
     """
 
     __slots__ = ()
-
-
-class FilteredCommand(tuple[str, ...]):
-    """A command whose reply may be of any length, because only lines containing `line_filter` are kept.
-
-    The filter is meant for long replies: CLIENT LIST for 20,000 clients is 10 MB. A short reply may be
-    returned unfiltered.
-    """
-
-    line_filter: str
-
-    def __new__(cls, command: Command, line_filter: str) -> Self:
-        """Take the command and the text that the wanted lines contain."""
-        filtered = super().__new__(cls, command)  # a tuple's items cannot be set later
-        filtered.line_filter = line_filter
-        return filtered
 
 
 class Rejected(str):

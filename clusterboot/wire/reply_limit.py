@@ -6,8 +6,8 @@ from collections.abc import Callable
 
 from clusterboot.base.wording import megabytes
 from clusterboot.errors import NodeFailed
+from clusterboot.wire.limited_stream import USUAL_LIMITS
 from clusterboot.wire.replies import too_long_problem
-from clusterboot.wire.resp import MAX_BYTES
 
 # Returns how many more bytes of memory this process can use.
 FreeMemory = Callable[[], int]
@@ -27,7 +27,7 @@ class ReplyLimit:
         self._node = node
         self._label = label
         self._free_memory = free_memory
-        self._allowed = max(MAX_BYTES, count * _BYTES_PER_COMMAND)
+        self._allowed = max(USUAL_LIMITS.size, count * _BYTES_PER_COMMAND)
         self.received = 0
 
     def check(self, missing: int) -> None:
@@ -43,4 +43,5 @@ class ReplyLimit:
             size = f"at least {megabytes(total)}, which is over half of this machine's free memory"
             problem = too_long_problem(self._node, self._label, size)
             raise NodeFailed(problem.with_hint("if it has such big keys, use a machine with more memory"))
-        self._allowed = total + MAX_BYTES  # reading the free memory is slow, so do not do it for each chunk
+        # Reading the free memory is slow, so do not do it for each chunk.
+        self._allowed = total + USUAL_LIMITS.size

@@ -79,11 +79,6 @@ class Recorder:
         next_commands = islice(self._commands, count)
         self._pending.extend((command, now) for command in next_commands)
 
-    def on_replies(self, replies: Iterable[Reply]) -> None:
-        """Record the next replies."""
-        for reply in replies:
-            self.on_reply(reply)
-
     def on_reply(self, reply: Reply) -> None:
         """Report the oldest unanswered command with this reply."""
         command, sent_at = self._pending.popleft()

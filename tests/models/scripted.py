@@ -122,6 +122,10 @@ class ScriptedFleet:
     async def close(self) -> None:
         """Do nothing."""
 
+    async def ask_raw(self, name, *commands, **options):
+        """Answer like `ask`, also in a subclass."""
+        return await self.ask(name, *commands, **options)
+
     async def ask(
         self, name: str, *commands: Command, timeout: float | None = None, pacing: object = None
     ) -> list[Reply]:

@@ -11,6 +11,7 @@ import threading
 import time
 from collections.abc import Callable
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import redis.exceptions
@@ -28,7 +29,7 @@ from clusterboot.wire.connection import Connection, exchange
 from clusterboot.wire.failures import explain_failure, login_problem, wrong_name_problem
 from clusterboot.wire.open_files import raise_nofile_limit
 from clusterboot.wire.outages import STALLS_AND_RESETS
-from clusterboot.wire.replies import FilteredCommand, Login, Rejected, Reply
+from clusterboot.wire.replies import Login, Rejected, Reply
 from clusterboot.wire.replies import explain_reply as explain_reply
 from tests.harness.servers import Servers
 from tests.models import virtual_clock
@@ -134,7 +135,7 @@ def test_a_node_that_closes_idle_connections_is_asked_on_a_new_one(monkeypatch: 
     async def work(fleet: Fleet) -> list[Reply]:
         first = await fleet.ask("a", PING)
         connection = fleet._links["a"].connection
-        await connection._reader.read()  # until EOF
+        await connection.streams[0].read()  # until EOF
         return first + await fleet.ask("a", PING)
 
     with Fake({PING: serve}) as fake:
@@ -157,6 +158,7 @@ def test_a_bus_port_hangs_up_and_the_hint_says_so(server_kind: str, servers: Cal
     [
         ("ACL LIST", b"$9999999\r\n", "8 MB"),
         ("ACL LIST", b"*60001\r\n", "60,000 elements"),
+        ("CLIENT LIST", b"$104857601\r\n", "100 MB"),
         ("FUNCTION LIST", b"$1073741825\r\n", "1,024 MB"),
         ("FUNCTION LIST", b"*7680001\r\n", "7,680,000 elements"),
     ],
@@ -172,16 +174,17 @@ def test_the_problem_of_a_too_long_reply_names_its_command(name: str, reply: byt
 
 @pytest.mark.parametrize(
     ("command", "mebibytes"),
-    [(("DUMP", "k"), 3), (FilteredCommand(("CLIENT", "LIST"), "name"), 0), (("ECHO", "x" * 2 * 2**20), 2)],
-    ids=["a value arrives", "a list that may never end", "a value is sent"],
+    [(("DUMP", "k"), 3), (("ECHO", "x" * 2 * 2**20), 5)],
+    ids=["a value arrives", "a value is sent and comes back"],
 )
-def test_each_mebibyte_of_user_data_restarts_the_timeout(command: tuple[str, ...], mebibytes: int) -> None:
+@pytest.mark.parametrize("raw", [False, True])
+def test_each_mebibyte_restarts_the_timeout(command: tuple[str, ...], mebibytes: int, raw: bool) -> None:
     heard: list[None] = []
 
     async def work(fleet: Fleet) -> None:
         await fleet.ask("a", ("INFO",))
         await exchange(
-            fleet._links["a"].connection, "a", (command,), (), None, lambda: heard.append(None), None
+            fleet._links["a"].connection, "a", (command,), (), None, lambda: heard.append(None), None, raw=raw
         )
 
     with Fake({command[:1]: bulk("x" * 3 * 2**20)}) as fake:
@@ -209,13 +212,16 @@ def test_commands_sent_some_at_a_time_leave_room_for_others(error: int | None, e
     class Scripted:
         user, answered = "default", 0
 
-        async def send(self, packet: list[tuple[str, ...]], on_progress: object, user_data: bool) -> None:
+        incoming = Mock(received=0)
+        pack = list
+
+        async def send(self, packet: list[tuple[str, ...]], on_progress: object) -> None:
             waiting.append(waiting[-1] + len(packet))
 
-        async def receive(self, limit: int, line_filter: str) -> list[Reply]:
+        async def receive(self) -> Reply:
             waiting.append(waiting[-1] - 1)
             self.answered += 1
-            return [Rejected("ERR no") if self.answered == error else "PONG"]
+            return Rejected("ERR no") if self.answered == error else "PONG"
 
     connection: Any = Scripted()
     replies = asyncio.run(exchange(connection, "a", (PING,) * 10, (), Pacing(1), lambda: None, None))

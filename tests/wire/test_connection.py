@@ -6,13 +6,15 @@ If another redis-py version changes anything that clusterboot uses, these tests 
 from __future__ import annotations
 
 import asyncio
+import logging
 import os
 import socket
 import tracemalloc
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from itertools import pairwise
-from typing import Any, cast
+from typing import Any
+from unittest.mock import AsyncMock, Mock, patch
 
 import pytest
 import redis
@@ -20,15 +22,21 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from redis.asyncio.connection import AbstractConnection
 from redis.exceptions import RedisError, ResponseError
+from redis.utils import HIREDIS_AVAILABLE
 
+from clusterboot.errors import NodeFailed
+from clusterboot.wire import nested
 from clusterboot.wire.connection import Connection
+from clusterboot.wire.limited_stream import limits_for
 from clusterboot.wire.raw import encode_command
-from clusterboot.wire.replies import Rejected, Reply
-from clusterboot.wire.resp import ReplyReader, ReplyTooLong, encode
+from clusterboot.wire.raw_codec import RawCodec, encode_commands
+from clusterboot.wire.replies import Rejected
 from tests.models.fake_node import Fake, bulk
 from tests.models.world import examples
+from tests.wire.echo import Echo, ask, at, use
 
 MIB = 2**20
+HUNG_UP = (ConnectionResetError, redis.ConnectionError)
 
 
 def connection(port: int, username: str | None = "u", password: str | None = "secret") -> Connection:
@@ -36,10 +44,11 @@ def connection(port: int, username: str | None = "u", password: str | None = "se
 
 
 def test_redis_py_has_the_version_that_is_tested() -> None:
-    """`make redis-py` runs these tests with the oldest version that pyproject.toml allows."""
+    """`make redis-py` runs these tests with the oldest allowed version, and with hiredis."""
     major, minor = map(int, redis.__version__.split(".")[:2])
     assert (6, 2) <= (major, minor) < (9, 0)
     assert redis.__version__.startswith(os.environ.get("CLUSTERBOOT_REDIS_PY", ""))
+    assert HIREDIS_AVAILABLE or not os.environ.get("CLUSTERBOOT_HIREDIS")
 
 
 def test_redis_py_has_the_private_names_that_connection_overrides() -> None:
@@ -59,11 +68,12 @@ def test_redis_py_has_the_private_names_that_connection_overrides() -> None:
 def test_nothing_but_auth_is_sent_before_the_first_command(
     username: str | None, password: str | None, sent: list[tuple[str, ...]]
 ) -> None:
-    async def use(made: Connection) -> None:
-        await made.connect()  # type: ignore[no-untyped-call]
+    async def talk(made: Connection) -> None:
+        await made.open(lambda: None)
         assert made.is_connected
-        await made.send([("GET", "a b"), ("SET", "é", "")], lambda: None, user_data=False)
-        assert [*await made.receive(2), *await made.receive()] == ["ä", Rejected("LOADING really")]
+        await made.send(made.pack([("SET", "é", ""), ("GET", "a b")]))
+        error, value = await made.receive(), await made.receive()
+        assert (type(error), error, value) == (Rejected, "LOADING really", "ä")
         made.abort()
         assert not made.is_connected
 
@@ -71,8 +81,8 @@ def test_nothing_but_auth_is_sent_before_the_first_command(
         made = connection(fake.port, username, password)
         assert "secret" not in repr(made)
         assert f"port={fake.port}" in repr(made)
-        asyncio.run(use(made))
-        assert fake.asked == [*sent, ("GET", "a b"), ("SET", "é", "")]
+        asyncio.run(talk(made))
+        assert fake.asked == [*sent, ("SET", "é", ""), ("GET", "a b")]
 
 
 @pytest.mark.parametrize(
@@ -82,6 +92,7 @@ def test_nothing_but_auth_is_sent_before_the_first_command(
         (b"-LOADING with its code\r\n", ResponseError, "LOADING with its code"),
         (b"-ERR wrong number of arguments for 'auth' command\r\n", ResponseError, "ERR wrong number"),
         (b"HTTP/1.1 400\r\n", ValueError, ""),
+        (b"*2\r\n$4\r\nAUTH\r\n$6\r\nsecret\r\n", ValueError, "not a reply to AUTH"),  # an echo
         (lambda client: client.shutdown(socket.SHUT_RDWR), OSError, ""),
     ],
 )
@@ -94,9 +105,9 @@ def test_a_failed_auth_is_raised_unchanged_without_retry_and_without_waiting(
     def close(_: object) -> None:
         raise AssertionError("close() leaves unsent data to be sent, to a node that may never read")
 
-    async def use(made: Connection) -> None:
+    async def log_in(made: Connection) -> None:
         with pytest.raises((error, RedisError)) as caught:
-            await made.connect()  # type: ignore[no-untyped-call]
+            await made.open(lambda: None)
         assert str(caught.value).startswith(text)
         assert made.accepted
         await made.disconnect()
@@ -104,35 +115,79 @@ def test_a_failed_auth_is_raised_unchanged_without_retry_and_without_waiting(
 
     monkeypatch.setattr(asyncio.StreamWriter, "close", close)
     with Fake({("AUTH",): answer}) as fake:
-        asyncio.run(use(connection(fake.port)))
+        asyncio.run(log_in(connection(fake.port)))
         assert fake.asked == [("AUTH", "u", "secret")]
 
 
-@pytest.fixture(scope="module")
-def read() -> Iterator[Callable[..., Any]]:
+@pytest.mark.parametrize("word", ["FLUSHALL SYNC", " PING", "PING\r\nPING", "", "\udcff"])
+def test_the_first_word_is_sent_as_it_is(word):
+    words = (word, "a b")
+    assert connection(1).pack([words]) == encode_command(word.encode(errors="surrogateescape"), b"a b")
+
+
+def test_a_closed_connection_is_not_opened_again():
+    async def send_after_closing(made):
+        await made.open(lambda: None)
+        made.abort()
+        with pytest.raises((RedisError, OSError)):
+            await made.send(made.pack([("FLUSHALL",)]))
+        with pytest.raises(RedisError):  # as if `send` had not noticed yet
+            await made.send_packed_command(made.pack([("FLUSHALL",)]))
+        assert not made.is_connected
+
+    with Fake({}) as fake:
+        asyncio.run(send_after_closing(connection(fake.port, password=None)))
+        assert fake.asked == []
+
+
+def test_a_failure_is_explained_also_if_an_application_logs_everything(caplog):
+    caplog.set_level(logging.DEBUG)  # redis-py then inspects the connection
+    with Fake({("PING",): b"HTTP/1.1 400\r\n"}) as fake, pytest.raises(NodeFailed, match="not like a Redis"):
+        ask(fake.port, ("PING",))
+
+
+@pytest.mark.parametrize("method", ["ask", "ask_raw"])
+def test_errors_keep_their_code_and_their_place_in_a_pipeline(method):
+    errors = ["NOAUTH who", "LOADING wait", "ERR max number of clients reached", "MOVED 1 h:1"]
+    commands = [command for number in range(4) for command in ((f"E{number}",), ("ECHO", f"\udcff{number}"))]
+    answers = {(f"E{number}",): f"-{error}\r\n".encode() for number, error in enumerate(errors)}
+    with Echo(answers) as fake:
+        replies = use(lambda fleet: getattr(fleet, method)("a", *commands), at(fake.port))
+    assert [(reply, reply.command) for reply in replies[::2]] == [(errors[n], f"E{n}") for n in range(4)]
+    assert replies[1::2] == [f"\udcff{number}" for number in range(4)]
+
+
+class Stream:
+    """The reader of a connection on which these pieces arrive."""
+
+    def __init__(self, pieces):
+        self._pieces = [piece for piece in reversed(pieces) if piece]
+
+    async def read(self, most):
+        assert most > 0
+        piece = self._pieces.pop() if self._pieces else b""
+        if len(piece) > most:
+            self._pieces.append(piece[most:])
+        return piece[:most]
+
+
+@pytest.fixture(scope="module", params=["redis-py", "raw"])
+def read(request) -> Iterator[Callable[..., Any]]:
     """Read a number of replies from pieces of a stream. Reuses one event loop, as creating one is slower."""
 
-    class Stream:
-        def __init__(self, pieces: tuple[bytes, ...]) -> None:
-            self.pieces = [piece for piece in pieces if piece]
-
-        async def read(self, most: int) -> bytes:
-            return self.pieces.pop(0) if self.pieces else b""
+    async def replies(pieces, count, command):
+        made = connection(1, password=None)
+        with patch("asyncio.open_connection", AsyncMock(return_value=(Stream(pieces), Mock()))):
+            await made.open(lambda: None)
+        made.incoming.begin_request(limits_for([command]), lambda: None)
+        codec = RawCodec(made.incoming) if request.param == "raw" else made
+        try:
+            return [await codec.receive() for _ in range(count)]
+        finally:
+            made.abort()
 
     with asyncio.Runner() as runner:
-
-        def read(*pieces: bytes, count: int = 1, wanted: str = "") -> list[Reply]:
-            reader = ReplyReader(cast(asyncio.StreamReader, Stream(pieces)))
-
-            async def replies() -> list[Reply]:
-                return [await reader.read(wanted) for _ in range(count)]
-
-            read_replies = runner.run(replies())
-            # A thousand nodes would keep a thousand replies of 110 kB.
-            assert len(reader._data) > reader._offset or not reader._data
-            return read_replies
-
-        yield read
+        yield lambda *pieces, count=1, command=("PING",): runner.run(replies(pieces, count, command))
 
 
 LINES = st.one_of(
@@ -158,7 +213,7 @@ STREAMS = st.lists(st.one_of(FRAMES, VALID, st.binary(max_size=20)), max_size=12
 
 
 def _check_any(read: Callable[..., Any], data: bytes) -> None:
-    with suppress(ValueError, ConnectionResetError):  # which `failures.explain_failure` knows
+    with suppress(ValueError, *HUNG_UP):  # which `failures.explain_failure` knows
         read(data, count=2)
 
 
@@ -185,7 +240,8 @@ def test_any_bytes_for_longer(read: Callable[..., Any], data: bytes) -> None:
 def test_any_key_names_are_read_and_sent_back_unchanged(read, keys):
     listing = encode_command(*keys)
     names, following = read(listing + b"$1\r\na\r\n", count=2)
-    assert (encode([names, names]), following) == (2 * listing, "a")
+    assert following == "a"
+    assert encode_commands([names, names]) == connection(1).pack([names, names]) == 2 * listing
 
 
 @examples(60)
@@ -199,7 +255,7 @@ def test_replies_in_any_pieces(read: Callable[..., Any], replies: list[bytes], d
     assert read(*pieces, count=count) == expected
     single = [whole[place : place + 1] for place in range(len(whole))]
     assert read(*single, count=count) == expected
-    with pytest.raises(ConnectionResetError):
+    with pytest.raises(HUNG_UP):
         read(*single[:-1], count=count)
 
 
@@ -208,15 +264,16 @@ def test_replies_in_any_pieces(read: Callable[..., Any], replies: list[bytes], d
     [
         b"$9000000\r\n",
         b"$99999999999999999999\r\n",
-        b"*300000\r\n",
+        b"*3000000\r\n",
         b"*2147483647\r\n" + b"$-1\r\n" * 60_001,
         b"*2\r\n" * 100_000,
-        b"*1\r\n" * 9 + b"+OK\r\n",
-        b"*60000\r\n*1\r\n:1\r\n",
+        b"*1\r\n" * 17 + b"+OK\r\n",
+        b"+OK\n",
         b"+" + b"x" * 100_000,
         b"-" + b"x" * 10 * MIB,
         b"$" + b"9" * 100_000 + b"\r\n",
         b"$-5\r\n",
+        b"$-2\r\n",
         b"*-7\r\n",
         b":1e9\r\n",
         b"HTTP/1.1 400 Bad Request\r\n\r\n",
@@ -230,7 +287,7 @@ def test_data_that_no_server_sends_is_refused_in_little_memory(read: Callable[..
     pieces = in_pieces(data, 2**16)
     tracemalloc.start()
     try:
-        with pytest.raises((ValueError, ConnectionResetError)) as caught:
+        with pytest.raises((ValueError, *HUNG_UP)) as caught:
             read(*pieces, count=2)
         peak = tracemalloc.get_traced_memory()[1]
     finally:
@@ -243,44 +300,24 @@ def in_pieces(data: bytes, size: int) -> list[bytes]:
     return [data[start : start + size] for start in range(0, len(data), size)]
 
 
-@pytest.mark.slow
-def test_only_the_wanted_lines_of_a_long_list_are_kept(
-    read: Callable[..., Any], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    own = ["id=1 name=me:ü idle=0", "id=5 name=me: idle=3"]
-    few = "\n".join(["id=0 name=x", own[0], "", "id=2 name=x idle=0", own[1], ""])
-    many = "id=7 name=production/orders-api idle=0\n" * 250_000  # 10 MB
-    pieces = in_pieces(bulk(many + few + many) + b"+OK\r\n", 9_973)
-    tracemalloc.start()
-    try:
-        assert read(*pieces, count=2, wanted=" name=me:") == ["\n".join([*own, ""]), "OK"]
-        assert tracemalloc.get_traced_memory()[1] < MIB
-    finally:
-        tracemalloc.stop()
-    for size in range(1, 30):  # each line is cut at every position
-        monkeypatch.setattr("clusterboot.wire.resp._CHUNK_BYTES", size)
-        assert read(bulk(few), wanted=" name=me:") == ["\n".join([*own, ""])]
+def test_lists_may_be_nested_as_deeply_as_in_the_reply_to_command(read):
+    assert repr(read(b"*1\r\n" * 10 + b":1\r\n")) == "[" * 11 + "1" + "]" * 11
 
 
-@pytest.mark.parametrize(
-    ("data", "error"),
-    [
-        (b"x" * 9 * MIB, ReplyTooLong),
-        (b"x" * 9 * MIB + b"\n", ReplyTooLong),
-        (b" name=me:\n" * MIB, ReplyTooLong),
-        (b"id=0 name=x\n" * MIB, ConnectionResetError),
-    ],
-    ids=["a line without end", "a line that is too long", "too many wanted lines", "a list without end"],
-)
-@pytest.mark.slow
-def test_a_list_of_any_length_takes_little_memory(
-    read: Callable[..., Any], data: bytes, error: type[Exception]
-) -> None:
-    pieces = in_pieces(b"$" + b"9" * 30 + b"\r\n" + data, 2**16)
-    tracemalloc.start()
-    try:
-        with pytest.raises(error):
-            read(*pieces, wanted=" name=me:")
-        assert tracemalloc.get_traced_memory()[1] < 80 * MIB
-    finally:
-        tracemalloc.stop()
+def test_a_list_of_long_key_names_is_parsed_only_a_few_times(read, monkeypatch):
+    monkeypatch.setattr(nested, "parse_values", Mock(wraps=nested.parse_values))
+    names = [b"k" * 5000] * 2000
+    pieces = in_pieces(encode_command(*names), 2**16)
+    assert read(*pieces, command=("SCAN",)) == [[name.decode() for name in names]]
+    assert nested.parse_values.call_count < len(pieces) / 5
+
+
+def test_the_lists_of_all_replies_to_a_request_share_one_limit():
+    half = b"*30001\r\n" + b":1\r\n" * 30_001
+    with Fake({("ACL", "LIST"): half}) as fake, pytest.raises(NodeFailed, match="more than 60,000 elements"):
+        ask(fake.port, ("ACL", "LIST"), ("ACL", "LIST"))
+
+
+def test_a_request_has_the_highest_limits_of_its_commands_in_any_case():
+    assert limits_for([("PING",), ("client", "list")]).size == 100 * MIB
+    assert limits_for([("dump", "key"), ("CLIENT", "LIST")]).size == 1024 * MIB

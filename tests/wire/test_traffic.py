@@ -145,7 +145,8 @@ def test_commands_that_differ_only_in_their_slot_share_a_line():
     exchanges = []
     recorder = Recorder(exchanges.append, "a", counts + closing, time.monotonic)
     recorder.on_send(9)
-    recorder.on_replies([0, 0, 3, 0, 0, "OK"])
+    for reply in (0, 0, 3, 0, 0, "OK"):
+        recorder.on_reply(reply)
     recorder.on_failure(TimeoutError())
     assert [(exchange.command, exchange.reply, exchange.failed) for exchange in exchanges] == [
         ("CLUSTER COUNTKEYSINSLOT 0-4", "0 for 0-1,3-4; 3 for 2", False),

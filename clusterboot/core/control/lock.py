@@ -30,7 +30,7 @@ from clusterboot.errors import NodeFailed, Problem, Refused, refusal, warning
 from clusterboot.events import Warn
 from clusterboot.wire.ask import Asker, as_text, ask_all, ask_each, ask_or_raise
 from clusterboot.wire.open_files import raise_nofile_limit
-from clusterboot.wire.replies import Command, FilteredCommand, Rejected, Reply, parse_config
+from clusterboot.wire.replies import Command, Rejected, Reply, parse_config
 
 # How many nodes carry the lock. They are called arbiters, and are the members with the lowest IDs. A single
 # arbiter would not be enough, because it may restart or leave the cluster during the run.
@@ -45,7 +45,7 @@ _KEEP_ALIVE_SECONDS = 0.5
 
 _PREFIX = "clusterboot"
 _CHANNEL = "clusterboot:lock"
-_LIST_RUNS = FilteredCommand(("CLIENT", "LIST"), line_filter=f" name={_PREFIX}:")
+_LIST_RUNS = ("CLIENT", "LIST")
 State = Literal["wants", "moves"]
 
 
@@ -68,6 +68,8 @@ def parse_clients(reply: str) -> tuple[Client, ...]:
     """Return the connections in a CLIENT LIST reply that belong to clusterboot runs."""
     clients = []
     for line in reply.splitlines():
+        if _PREFIX not in line:  # a shortcut, because there may be 100,000 other clients
+            continue
         assignments = [word for word in line.split(" ") if "=" in word]
         fields = dict(assignment.split("=", maxsplit=1) for assignment in assignments)
         name = fields.get("name", "")

@@ -16,8 +16,7 @@ from clusterboot.core.keys.differences import Key, Words
 from clusterboot.core.keys.node_keys import ask_in_db, ask_per_key
 from clusterboot.core.nodes.views import View
 from clusterboot.wire.ask import Asker
-from clusterboot.wire.replies import Rejected, Reply
-from clusterboot.wire.resp import KEEP_BYTES
+from clusterboot.wire.replies import KEEP_BYTES, Rejected, Reply
 
 # Max size in bytes, as estimated by MEMORY USAGE, of a value that is compared through DUMP.
 _MAX_DUMP_BYTES = 4 * 2**20

@@ -49,11 +49,12 @@ async def ask_in_db(
     timeout: float | None = None,
     pacing: Pacing | None = None,
     tolerated: str = "",
+    raw: bool = False,
 ) -> list[Reply]:
     """Run commands in one of a node's databases, then select 0 again.
 
     With `asking`, the node also answers for keys in slots that it is importing. If a key has just moved away
-    during a slot move, the reply for that key is None.
+    during a slot move, the reply for that key is None. `raw` selects `Asker.ask_raw`.
 
     Raises NodeFailed if the node rejects a command. Two kinds of errors are returned among the replies
     instead: errors from MIGRATE or RESTORE-ASKING, and errors that match the pattern `tolerated`.
@@ -64,7 +65,8 @@ async def ask_in_db(
         for command in commands:
             with_asking += (ASKING, command)
         sent = with_asking
-    replies = await fleet.ask(name, *in_database(database, *sent), timeout=timeout, pacing=pacing)
+    ask = fleet.ask_raw if raw else fleet.ask
+    replies = await ask(name, *in_database(database, *sent), timeout=timeout, pacing=pacing)
     for index, reply in enumerate(replies):
         if isinstance(reply, Rejected) and reply.command not in ("MIGRATE", "RESTORE-ASKING"):
             # A source answers ASK for keys that it does not have (getNodeByQuery in cluster.c).
@@ -85,7 +87,7 @@ async def ask_per_key(
     """Like `ask_in_db`, but run a command such as "MEMORY USAGE" for each of `keys`."""
     words = tuple(command.split())
     commands = [(*words, key) for key in keys]
-    return await ask_in_db(fleet, name, database, *commands, asking=asking)
+    return await ask_in_db(fleet, name, database, *commands, asking=asking, raw=True)
 
 
 @asynccontextmanager
@@ -223,7 +225,7 @@ async def scan(fleet: Asker, name: str, database: int, count: int) -> AsyncItera
     """Yield all keys of one database, about `count` at a time."""
     cursor = "0"
     while True:
-        [reply] = await ask_in_db(fleet, name, database, ("SCAN", cursor, "COUNT", str(count)))
+        [reply] = await ask_in_db(fleet, name, database, ("SCAN", cursor, "COUNT", str(count)), raw=True)
         if not (isinstance(reply, list) and len(reply) >= 2):
             raise odd_reply_error(name, "SCAN returned no cursor and keys")
         next_cursor, keys, *_ = reply
@@ -249,7 +251,7 @@ async def iter_keys(
         group = leading_slots(remaining[:_BATCH_SLOTS], keys, limit=keys_per_group)
         del remaining[: len(group)]
         commands = getkeys_commands(group, max_keys=_MAX_LISTED_KEYS)
-        replies = await ask_in_db(fleet, name, database, *commands)
+        replies = await ask_in_db(fleet, name, database, *commands, raw=True)
         note_progress()
         listed: list[str] = []
         for reply in replies:

@@ -11,7 +11,7 @@ from clusterboot.base.addresses import Endpoint
 from clusterboot.core.observe.reachable import MAX_PROBES, PROBE_SECONDS
 from clusterboot.errors import NodeFailed
 from clusterboot.wire.ask import Asker, as_text, ask_all, with_distance
-from clusterboot.wire.replies import FilteredCommand, Rejected
+from clusterboot.wire.replies import Rejected
 
 # Seconds for a node to accept a connection that it has not listed yet.
 _ACCEPT_SECONDS = 0.5
@@ -71,5 +71,5 @@ async def _leads_elsewhere(fleet: Asker, name: str, address: Endpoint) -> bool:
 async def _lacks_client_at(fleet: Asker, name: str, address: Endpoint) -> bool:
     """Whether a node lists its clients, and none of them has connected to `address`."""
     field = f" laddr={address} "
-    [clients] = await fleet.ask(name, FilteredCommand(("CLIENT", "LIST"), line_filter=field))
+    [clients] = await fleet.ask(name, ("CLIENT", "LIST"))
     return not isinstance(clients, Rejected) and field not in as_text(clients)

@@ -17,8 +17,15 @@ from clusterboot.errors import Kind, NodeFailed, Problem, warning
 from clusterboot.topology import Topology
 from clusterboot.wire.ask import Asker, ask_all
 from clusterboot.wire.node_commands import acl_rules_for
-from clusterboot.wire.replies import Command, Rejected, Reply, as_strings, parse_config, slow_reply_problem
-from clusterboot.wire.resp import KEEP_BYTES
+from clusterboot.wire.replies import (
+    KEEP_BYTES,
+    Command,
+    Rejected,
+    Reply,
+    as_strings,
+    parse_config,
+    slow_reply_problem,
+)
 
 ACL_LIST: Command = ("ACL", "LIST")
 _SETTINGS = (*COMPARED_SETTINGS, *FILE_SETTINGS)

@@ -17,8 +17,8 @@ from clusterboot.errors import Problem, Refused, raise_problems, refusal, warnin
 from clusterboot.wire.ask import Asker
 from clusterboot.wire.node_commands import command_name
 from clusterboot.wire.permissions import missing_permissions
+from clusterboot.wire.raw_codec import encode_commands
 from clusterboot.wire.replies import MAX_SHOWN_LENGTH, Command, Rejected, raise_errors
-from clusterboot.wire.resp import encode
 
 # A trial load ends with a call to this function, which does not exist. If the node's error names this
 # function, the library's own code has run without an error.
@@ -82,7 +82,7 @@ async def change_libraries(
     async with AsyncExitStack() as stack:
         connection = LastingConnection(fleet, primary, stack, writes=True)
         for command in commands:
-            replies = await connection.ask(command_name(command), encode([command]), count=1)
+            replies = await connection.ask(command_name(command), encode_commands([command]), count=1)
             raise_errors(primary.name, *replies, ignore=ignore)
 
 

@@ -37,6 +37,7 @@ from clusterboot.resize.moves.copy_pace import CopyPace
 from clusterboot.wire.ask import PING, Asker, Pacing, now
 from clusterboot.wire.raw import RawReply, encode_command
 from clusterboot.wire.replies import (
+    KEEP_BYTES,
     Command,
     Login,
     Rejected,
@@ -44,7 +45,6 @@ from clusterboot.wire.replies import (
     explain_reply,
     parse_config,
 )
-from clusterboot.wire.resp import KEEP_BYTES
 
 # Max attempts for a key that times out.
 _MAX_ATTEMPTS = 5
@@ -245,7 +245,7 @@ class KeySender:
             return {}
         queries = [("MEMORY", "USAGE", key) for key in keys]
         commands = in_database(database, *queries)
-        replies = await self.fleet.ask(self.source.name, *commands)
+        replies = await self.fleet.ask_raw(self.source.name, *commands)
         sizes = {}
         for command, reply in zip(commands, replies, strict=True):
             if isinstance(reply, int):  # not the reply to a SELECT, an error, or nil for a missing key
@@ -394,8 +394,9 @@ class KeySender:
 
     async def _ask(self, database: int, *commands: Command, pacing: Pacing | None = None) -> list[Reply]:
         """Query the source in `database`. Raises NodeFailed if it rejects any command other than MIGRATE."""
+        timeout = self._reply_timeout
         return await ask_in_db(
-            self.fleet, self.source.name, database, *commands, timeout=self._reply_timeout, pacing=pacing
+            self.fleet, self.source.name, database, *commands, timeout=timeout, pacing=pacing, raw=True
         )
 
     def _migrate_problem(self, reply: Rejected) -> Problem:

@@ -163,7 +163,7 @@ async def send_setslot(
 ) -> list[Reply]:
     """Send `CLUSTER SETSLOT n args…` to a node for each of `slots`. Raises NodeFailed on a rejection.
 
-    Returns the replies to the queries in `then`, which follow in the same round trip if possible.
+    Returns the replies to `then`, which count or list keys, and follow in the same round trip if possible.
 
     Two rejections are retried for a few seconds: Redis is still deleting the keys of atomically moved slots,
     or the node does not yet know that another node is a primary. With `retry_all`, any rejection is retried.
@@ -171,6 +171,12 @@ async def send_setslot(
     commands = setslot_commands(slots, *args)
     waits_for_replicas = replicates_setslot(node) and node.info.get("connected_slaves") != "0"
     parallel = waits_for_replicas and len(commands) >= _MIN_PARALLEL_SETSLOTS
+    if parallel:
+        send = fleet.ask_parallel
+    elif then:
+        send = fleet.ask_raw
+    else:
+        send = fleet.ask
     query_replies: list[Reply] = []
     note_progress = progress_counter("setslot", node.name, *args)
 
@@ -181,7 +187,6 @@ async def send_setslot(
                 batch = commands[:_MAX_SETSLOTS]
                 is_last_batch = len(batch) == len(commands)
                 queries = then if is_last_batch and not parallel else ()
-                send = fleet.ask_parallel if parallel else fleet.ask
                 replies = await send(node.name, *batch, *queries, timeout=_SETSLOT_SECONDS)
                 raise_errors(node.name, *replies[: len(batch)])
                 query_replies.extend(replies[len(batch) :])
@@ -201,7 +206,7 @@ async def send_setslot(
     are_queries_answered = len(query_replies) == len(then)
     if are_queries_answered:
         return query_replies
-    return await fleet.ask(node.name, *then)  # the queries could not share a round trip
+    return await fleet.ask_raw(node.name, *then)  # the queries could not share a round trip
 
 
 async def wait_for_state_ok(fleet: Asker, view: View) -> bool:

@@ -259,7 +259,8 @@ async def _estimate_sizes(
     note_progress = progress_counter("sample", name, database)
     for slots in batches(list(counts), _MAX_SLOTS):
         commands = getkeys_commands(slots, _SAMPLE_KEYS)
-        replies = await ask_in_db(fleet, name, database, *commands, pacing=Pacing(commands=_PIPELINE_DEPTH))
+        pacing = Pacing(commands=_PIPELINE_DEPTH)
+        replies = await ask_in_db(fleet, name, database, *commands, pacing=pacing, raw=True)
         listed: list[tuple[int, str]] = []
         for slot, reply in zip(slots, replies, strict=True):
             listed += [(slot, key) for key in as_strings(reply)]

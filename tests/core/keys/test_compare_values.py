@@ -30,6 +30,9 @@ class Copies:
         on_a = {"ASKING": "OK", "MEMORY": 100, "PTTL": -1, **replies}
         self.replies = {"a": on_a, "b": {**on_a, **changes}}
 
+    async def ask_raw(self, name, *commands, **options):
+        return await self.ask(name, *commands, **options)
+
     async def ask(self, name, *commands, **options):
         return [self.replies[name][command[0]] for command in commands]
 

@@ -102,6 +102,9 @@ class Model:
             lines.append(f"{place + 100:040x} 192.0.2.1:8000@18000 {role} {node.id} 0 0 1 connected")
         return "\n".join(map(str.rstrip, lines))
 
+    async def ask_raw(self, name, *commands, **options):
+        return await self.ask(name, *commands, **options)
+
     async def ask(
         self, name: str, *commands: Command, timeout: float = 5.0, pacing: Pacing | None = None
     ) -> list[Reply]:

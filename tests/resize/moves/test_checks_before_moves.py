@@ -375,6 +375,7 @@ async def test_an_index_key_does_not_hide_the_other_leftover_keys() -> None:
 
     node = AsyncMock()
     node.ask.side_effect = lambda name, *commands, **options: [reply(*command) for command in commands]
+    node.ask_raw = node.ask
     await module._drop_keys(node, View("a", "", (), {}), [], 0, Slots.of([(5, 5)]), rescuer=None)
     assert list(kinds) == ["index"]
 

@@ -23,6 +23,9 @@ class Nodes:
     def __init__(self, says: Mapping[tuple[str, str], Reply]) -> None:
         self.says = says
 
+    async def ask_raw(self, name, *commands, **options):
+        return await self.ask(name, *commands, **options)
+
     async def ask(self, name: str, *commands: Command) -> list[Reply]:
         return [self._reply(name, command) for command in commands]
 

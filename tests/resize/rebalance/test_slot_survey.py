@@ -46,6 +46,9 @@ class Nodes:
         number = sum(map(len, self.keys.values()))
         return View("a", "192.0.2.1", parse_nodes(_LINE), info, databases={0: number})
 
+    async def ask_raw(self, name, *commands, **options):
+        return await self.ask(name, *commands, **options)
+
     async def ask(self, name: str, *commands: Command, **options: object) -> list[Reply]:
         self.sent += commands
         return [self._do(command) for command in commands]
@@ -108,6 +111,9 @@ def read_all(**nodes: Nodes) -> Mapping[int, int]:
     """The combined contents of several nodes."""
 
     class All:
+        async def ask_raw(self, name, *commands, **options):
+            return await self.ask(name, *commands, **options)
+
         async def ask(self, name: str, *commands: Command, **options: object) -> list[Reply]:
             return await nodes[name].ask(name, *commands)
 

@@ -21,8 +21,9 @@ from __future__ import annotations
 import os
 import signal
 import sys
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
+from functools import partialmethod
 from typing import Any
 
 from clusterboot.cli.main import main
@@ -100,14 +101,16 @@ class Striker:
 
 def install(striker: Striker) -> None:
     """Patch how a fleet sends commands, so that the signal arrives at the right command."""
-    ask, send, start = Fleet.ask, Connection.send, HelperClient.start
+    send, start = Connection.send, HelperClient.start
 
     async def start_and_tell(self: HelperClient) -> None:
         await start(self)
         striker.helper = self._process.pid
         print(f"helper {striker.helper}", file=sys.stderr, flush=True)
 
-    async def ask_one_by_one(self: Fleet, name: str, *commands: Command, **options: Any) -> list[Any]:
+    async def ask_one_by_one(
+        self: Fleet, ask: Any, name: str, *commands: Command, **options: Any
+    ) -> list[Any]:
         replies = []
         for unit in units(commands):
             due = striker.is_due(unit)
@@ -116,14 +119,13 @@ def install(striker: Striker) -> None:
                 striker.strike()
         return replies
 
-    async def send_and_strike(
-        self: Connection, commands: Iterable[Command], *more: Any, **options: Any
-    ) -> None:
-        await send(self, commands, *more, **options)
+    async def send_and_strike(self: Connection, *arguments: Any) -> None:
+        await send(self, *arguments)
         if striker.strikes_after_sending:
             striker.strike()
 
-    Fleet.ask = ask_one_by_one
+    Fleet.ask = partialmethod(ask_one_by_one, Fleet.ask)
+    Fleet.ask_raw = partialmethod(ask_one_by_one, Fleet.ask_raw)
     Connection.send = send_and_strike
     HelperClient.start = start_and_tell
 

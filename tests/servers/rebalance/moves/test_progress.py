@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Awaitable, Callable
+from functools import partial
 from itertools import count
 from pathlib import Path
 from typing import Any
@@ -62,14 +63,13 @@ class Counting(Deadline):
         super()._reschedule()
 
     def watch(self, fleet: Fleet) -> Fleet:
-        ask = fleet.ask
-
-        async def counting(name: str, *commands: Command, **options: Any) -> list[Reply]:
+        async def counting(ask: Any, name: str, *commands: Command, **options: Any) -> list[Reply]:
             self.requests += bool({*map(command_name, commands)} - _POLLS)
             self.longest = max(self.longest, self.requests)
             return await ask(name, *commands, **options)
 
-        fleet.ask = counting
+        fleet.ask = partial(counting, fleet.ask)
+        fleet.ask_raw = partial(counting, fleet.ask_raw)
         return fleet
 
 
