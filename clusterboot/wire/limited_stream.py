@@ -47,9 +47,10 @@ _USER_DATA_COMMANDS = (
     "CLUSTER MIGRATION",
     "CLUSTER SLOT-STATS",  # a few hundred kB, but with more elements than other replies may have
 )
-_LIMITS_BY_COMMAND = {"CLIENT LIST": _CLIENT_LIST_LIMITS} | dict.fromkeys(
-    _USER_DATA_COMMANDS, _USER_DATA_LIMITS
-)
+_LIMITS_BY_COMMAND = {
+    "CLIENT LIST": _CLIENT_LIST_LIMITS,
+    **dict.fromkeys(_USER_DATA_COMMANDS, _USER_DATA_LIMITS),
+}
 # The size of each read. It is small because each of a thousand connections keeps its last chunk.
 _CHUNK_BYTES = 2**14
 
@@ -70,7 +71,8 @@ class LimitedStream:
     """Has the two methods of a StreamReader that redis-py's Python parser calls.
 
     They raise ReplyTooLong beyond a limit, and ConnectionResetError if the stream ends. They read from a
-    buffer of their own, because StreamReader's methods would double the parser's time.
+    buffer of their own, because StreamReader's methods would double the parser's time. `received` counts the
+    bytes of the current request's replies.
     """
 
     def __init__(self, stream: asyncio.StreamReader) -> None:
@@ -113,7 +115,7 @@ class LimitedStream:
         return string.getvalue()
 
     async def read_at_least(self, size: int) -> bytes:
-        """Return `size` bytes, and any others that have arrived with them."""
+        """For `RawCodec`: return `size` bytes, and any that arrived with them. This counts no elements."""
         if size > _CHUNK_BYTES:
             return await self.readexactly(size)
         data = self._buffer.read()
