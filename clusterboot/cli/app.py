@@ -98,6 +98,14 @@ class Group(TyperGroup):
             with formatter.section(purpose):
                 formatter.write_dl(rows)
 
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        """Leave the environment variables to the command, because its options override even a wrong one."""
+        group = copy(self)
+        group.params = [copy(param) for param in self.params]
+        for param in group.params:
+            param.envvar = None
+        return TyperGroup.parse_args(group, ctx, args)
+
     def resolve_command(self, ctx: Any, args: list[str]) -> Any:
         """Find the command; `help [COMMAND]` and `version` stand for the equivalent options."""
         name, *rest = args

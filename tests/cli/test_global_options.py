@@ -110,3 +110,7 @@ def test_a_wrong_value_in_a_variable_names_the_variable(variable, reason):
 
 def test_an_option_before_the_command_wins_over_its_variable():
     assert clusterboot("-ojson", "ls", env={"CLUSTERBOOT_OUTPUT": "text"}).json()["clusters"] == []
+
+
+def test_an_option_after_the_command_wins_over_a_wrong_variable():
+    assert clusterboot("ls", "-ojson", env={"CLUSTERBOOT_OUTPUT": "xml"}).json()["clusters"] == []
