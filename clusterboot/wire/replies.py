@@ -132,7 +132,7 @@ _ACCESS_RULES = {"key": ("~*",), "channel": ("&*",), "database": ("alldbs",)}
 # Errors that may be harmless. LOADING means that the node restarted. "Unknown node" means that gossip has not
 # arrived yet. The other errors suggest that the step was based on an outdated state, for example because
 # another run made the change first.
-_TRANSIENT = re.compile(
+_MAY_BE_HARMLESS = re.compile(
     r"LOADING\b|(?i:ERR (unknown node"
     r"|slot \d+ is already busy"
     r"|the user can assign a config epoch only when the node does not know any other node"
@@ -192,12 +192,12 @@ class Rejected(str):
         return re.match(pattern, self) is not None
 
     @property
-    def transient(self) -> bool:
+    def may_be_harmless(self) -> bool:
         """Whether the error may be harmless, because gossip is spreading or another run got there first.
 
         The next poll of the nodes shows whether the rejected step is still needed.
         """
-        return _TRANSIENT.match(self) is not None
+        return _MAY_BE_HARMLESS.match(self) is not None
 
     @property
     def retryable(self) -> bool:
@@ -273,7 +273,6 @@ def explain_reply(reply: Rejected, node: str) -> Problem:
         kind = Kind.SETSLOT_REFUSED
     hint = "fix this on the node, then rerun the same command to resume"
     message = f"{node} refused {reply.command}: {shown}"
-    # Only a retryable error is known to clear. Despite its name, `reply.transient` does not promise that.
     lasting = Lasting.TRANSIENT if reply.retryable else Lasting.MAY_CLEAR
     return node_problem("refused", message, node, hint=hint, kind=kind, lasting=lasting)
 

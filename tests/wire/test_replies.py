@@ -164,7 +164,7 @@ PASSING = [
 
 @pytest.mark.parametrize("text", PASSING)
 def test_refusals_that_another_look_explains_are_transient(text: str) -> None:
-    assert Rejected(text).transient
+    assert Rejected(text).may_be_harmless
     assert not Rejected(text).denied_or_unknown
 
 
@@ -220,7 +220,7 @@ def test_nodes_that_answer_late_not_at_all_or_while_they_load() -> None:
 
 @pytest.mark.parametrize("text", ["ERR Invalid or out of range slot", "NOPERM no", "Unknown node", "OK"])
 def test_all_other_refusals_are_final(text: str) -> None:
-    assert not Rejected(text).transient
+    assert not Rejected(text).may_be_harmless
 
 
 def test_a_command_is_shown_with_its_subcommand_and_never_with_its_arguments() -> None:
@@ -297,10 +297,10 @@ def test_real_servers_refuse_in_known_words(server_kind: str, servers: Callable[
     assert nodes.changing(0) == []
 
     for sent in (("REPLICATE", "f" * 40), ("REPLICATE", nodes.call(0, "CLUSTER", "MYID"))):
-        assert refused("CLUSTER", *sent).transient
+        assert refused("CLUSTER", *sent).may_be_harmless
     for sent in (("ADDSLOTS", "5"), ("SET-CONFIG-EPOCH", "5")):
         assert nodes.call(0, "CLUSTER", *sent) == "OK"
-        assert refused("CLUSTER", *sent).transient
+        assert refused("CLUSTER", *sent).may_be_harmless
 
     assert nodes.call(0, "ACL", "SETUSER", "weak", "on", ">p", "+ping") == "OK"
     with resp.Connection(nodes.addresses[0]) as weak:

@@ -114,7 +114,7 @@ class Actor:
                         step_done = StepDone(step, resent=again, extra=extra)
                         self.done.append(step_done)
                         self._report(step_done)
-                    elif reply.transient or (permissions_unchecked and reply.denied_or_unknown):
+                    elif reply.may_be_harmless or (permissions_unchecked and reply.denied_or_unknown):
                         rejected_for_now.add(step)
                         self.rejections[step] = explain_reply(reply, node)
                     else:

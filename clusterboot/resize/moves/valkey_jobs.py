@@ -97,7 +97,7 @@ class JobWindow(Window):
                 raise Refused(slots_moving_refusal(self.source.name, reply))
             was_migrating = is_migrating
             rejection = NodeFailed(explain_reply(reply, self.source.name))
-            can_retry = is_migrating or reply.transient or "Unknown node name" in reply
+            can_retry = is_migrating or reply.may_be_harmless or "Unknown node name" in reply
             if not can_retry:
                 raise rejection
             return rejection

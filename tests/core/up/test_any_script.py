@@ -65,7 +65,7 @@ def check(fleet: Fleet, run: Run) -> None:
     refusals = [
         sent.answered
         for sent in fleet.sent
-        if isinstance(sent.reply, Rejected) and not sent.reply.transient and changes(sent)
+        if isinstance(sent.reply, Rejected) and not sent.reply.may_be_harmless and changes(sent)
     ]
     moment = min(refusals, default=float("inf"))
     for sent in fleet.sent:
