@@ -347,6 +347,8 @@ def too_long_problem(node: str, command: str, size: str) -> Problem:
     """Return the problem for a reply that is too long. `size` is a phrase such as "more than 8 MB"."""
     message = f"{node} sent a reply to {command} that is too long for clusterboot: {size}."
     hint = f"run {command} on it with redis-cli to see what makes the reply so long"
+    if command == "CLIENT LIST":
+        hint = "disconnect some of its clients, such as idle ones, then rerun the same command"
     return node_problem("reply-too-long", message, node, hint=hint)
 
 

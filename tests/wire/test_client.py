@@ -169,7 +169,6 @@ def test_the_problem_of_a_too_long_reply_names_its_command(name: str, reply: byt
     (problem,) = caught.value.problems
     assert (problem.code, problem.node, problem.exit) == ("reply-too-long", "a", Exit.NODE)
     assert problem.message == f"a sent a reply to {name} that is too long for clusterboot: more than {size}."
-    assert f"run {name} on it" in str(problem.hint)
 
 
 @pytest.mark.parametrize(

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import re
+from contextlib import ExitStack
 
 import pytest
 
 from clusterboot.core.control.lock import cluster_lock
 from tests.harness.asking import asking
+from tests.harness.resp import Connection
 from tests.servers.pool import Nodes, problems, run
 
 pytestmark = pytest.mark.about("clusterboot")
@@ -60,3 +62,15 @@ def test_unfinished_work_is_put_down_to_the_run_that_is_doing_it(trio: Nodes) ->
     trio.ok(1, "CLUSTER", "SETSLOT", "0", "IMPORTING", str(trio.ok(0, "CLUSTER", "MYID")))
     asyncio.run(hold_lock())
     assert "slots-open" in warnings("status")
+
+
+def test_a_run_is_refused_while_a_node_has_too_many_clients_to_list(trio: Nodes) -> None:
+    with ExitStack() as clients:
+        for _ in range(110):  # with their long names, they fill the list like 200,000 ordinary clients
+            client = clients.enter_context(Connection(trio.addresses[0]))
+            assert client.call("CLIENT", "SETNAME", "x" * 1_000_000) == "OK"
+        [problem] = problems(trio.up(trio.file(), "--rebalance", "-o", "json", exit=5))
+        assert (problem["code"], problem["node"]) == ("reply-too-long", trio.addresses[0])
+        assert problem["hint"].startswith("disconnect some of its clients")
+        trio.up(trio.file())  # it moves nothing, and so needs no lock
+    trio.up(trio.file(), "--rebalance")
