@@ -29,6 +29,11 @@ def domains_of(node: Node | None) -> tuple[Domain, ...]:
     return ("zone", node.zone), ("host", node.host)
 
 
+def common_domains(nodes: Iterable[Node]) -> set[Domain]:
+    """Return the zone and the host that have all of these nodes. There must be at least one node."""
+    return set.intersection(*(set(domains_of(node)) for node in nodes))
+
+
 def closeness(node: Node, other: Node | None) -> int:
     """Return how close two nodes are: 2 for the same zone, plus 1 for the same host."""
     if other is None:

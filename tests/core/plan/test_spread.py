@@ -154,3 +154,46 @@ def test_an_interrupted_run_continues_with_the_same_layout():
         places = place_nodes(top).places
         done = {name: place for name, place in places.items() if place.slots or dice.random() < 0.5}
         assert place_nodes(top, done).places == places, label
+
+
+def older_on(top, host_count):
+    """Each node's RDB format, if the first hosts run Redis 7.0 and the others 7.4."""
+    older = sorted({node.host for node in top.nodes})[:host_count]
+    return {node.name: 10 if node.host in older else 12 for node in top.nodes}
+
+
+def fatal_hosts(top, placement):
+    """The hosts whose loss stops the cluster: they have a whole shard, or half of the primaries."""
+    shards = shards_of(top, placement.primary_of)
+    with_shard = {shard[0].host for shard in shards if len({node.host for node in shard}) == 1}
+    primaries = Counter(node.host for node in top.nodes if node.name not in placement.primary_of)
+    return with_shard | {host for host, count in primaries.items() if 2 * count >= len(shards)}
+
+
+@pytest.mark.parametrize("order", ORDERS)
+@pytest.mark.parametrize(
+    ("hosts", "older", "replicas"), [(4, 2, 2), (4, 2, 3), (6, 2, 2), (6, 3, 2), (4, 2, 1)]
+)
+def test_with_mixed_versions_the_cluster_survives_the_loss_of_any_host(hosts, older, replicas, order):
+    top = on_hosts(hosts, 1 + replicas, order, replicas=replicas)
+    formats = older_on(top, older)
+    placement = place_nodes(top, formats=formats)
+    assert fatal_hosts(top, placement) == set()
+    assert all(formats[name] >= formats[primary] for name, primary in placement.primary_of.items())
+
+
+@pytest.mark.parametrize("order", ORDERS)
+def test_a_cluster_that_grows_onto_newer_hosts_gets_primaries_there(order):
+    top = on_hosts(4, 3, order, replicas=2)
+    formats = older_on(top, 2)
+    before = top._replace(nodes=tuple(node for node in top.nodes if formats[node.name] == 10))
+    assert fatal_hosts(top, place_nodes(top, place_nodes(before).places, formats)) == set()
+
+
+@pytest.mark.parametrize("replicas", [1, 2, 3])
+@pytest.mark.parametrize("most_nodes", [12, pytest.param(24, marks=pytest.mark.slow)])
+def test_mixed_versions_never_confine_a_shard_to_a_host_for_the_sake_of_the_primaries(replicas, most_nodes):
+    for label, top in regular_layouts(replicas, most_nodes):
+        for older in (1, 2):
+            shards = shards_of(top, place_nodes(top, formats=older_on(top, older)).primary_of)
+            assert all(len({node.host for node in shard}) > 1 for shard in shards), label
