@@ -30,10 +30,15 @@ def crash_unnoticed(hosts):
 
 
 @pytest.mark.parametrize("kind", ["redis62", "valkey91"])
-def test_the_replica_is_not_in_sync(kind):
+def test_the_replica_is_not_in_sync_and_up_waits_for_it(kind):
     with Hosts(need(kind), 2, extra={0: (*AOF, *QUICK)}) as hosts:
-        line = hosts.clusterboot("status", crash_unnoticed(hosts), "--check", exit=1).out
-        assert "It has not noticed that its primary has restarted" in line
+        file = crash_unnoticed(hosts)
+        reason = "It has not noticed that its primary has restarted"
+        assert reason in hosts.clusterboot("status", file, "--check", exit=1).out
+        assert reason in hosts.clusterboot("up", file, "--timeout=3", exit=4).err
+        hosts.mend(0)
+        hosts.clusterboot("up", file)
+        assert "state=online" in field(hosts, 0, "slave0")
 
 
 def test_if_the_primary_is_empty_the_replica_is_known_to_have_the_last_copy():

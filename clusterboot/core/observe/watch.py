@@ -18,6 +18,7 @@ from statistics import median
 from clusterboot.core.diagnosis.verdict import Judge
 from clusterboot.core.nodes.parsing import parse_fields, parse_info
 from clusterboot.core.nodes.views import View, Views
+from clusterboot.core.nodes.waiting_replicas import with_dead_links_down
 from clusterboot.core.observe import survey
 from clusterboot.core.observe.look import MAX_FULL_REPLIES, Look, look_with
 from clusterboot.errors import Problem
@@ -190,6 +191,9 @@ class Watch:
 
         self._round_number += 1
         look = await look_with(names, read)
+        # Compare a replica only with a primary from this round. An earlier view of the primary may have the
+        # replication ID from before its first sync.
+        look = look._replace(views=with_dead_links_down(look.views))
         self.views = self.views.with_views(look.views)
         for name, view in look.views.items():
             self._last_read_round[name] = self._round_number
