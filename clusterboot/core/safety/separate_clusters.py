@@ -16,7 +16,7 @@ from clusterboot.base.command_lines import DOWN, REBALANCE, call_line, restore_l
 from clusterboot.base.slots import NO_SLOTS, SLOT_COUNT, Slots, union
 from clusterboot.base.wording import count_of, inflect, it_or_them, join_few, join_words, with_verb
 from clusterboot.core.nodes.versions import rdb_format_of, rdb_readable
-from clusterboot.core.nodes.views import View, Views
+from clusterboot.core.nodes.views import Peer, View, Views
 from clusterboot.core.plan.placement import Placement
 from clusterboot.core.plan.steps import DropSlots, connected_groups
 from clusterboot.core.safety.held_syncs import OLD_KEYS_CAUTION
@@ -74,7 +74,8 @@ def join_refusals(
     if main is None:
         yield from _leftover_refusals(topology, views, fresh, groups)
         return
-    empty = [group for group in groups if not group.keys and group is not main]
+    half_joined = _half_joined_groups(groups, views)
+    empty = [group for group in groups if not group.keys and group is not main and group not in half_joined]
     if empty:
         yield _empty_groups_refusal(main, empty, views)
     if pairs := list(_overlapping_pairs(with_keys)):
@@ -88,6 +89,29 @@ def join_refusals(
     parts = [part for part in with_keys if part.names[0] not in from_backup]
     if len(parts) > 1:
         yield _outside_owner_refusal(parts, views) or _disjoint_parts_refusal(parts, views)
+
+
+def _half_joined_groups(groups: Sequence[_Group], views: Views) -> list[_Group]:
+    """Return the groups that a group with keys already lists, as after a MEET that worked in one direction.
+
+    A reset would leave their IDs behind as ghosts. Returns none if any slot is disputed, because a node that
+    was reset and reused is also still listed, and completing the MEET could then cost keys.
+    """
+    if _outdated_lines(views) or any(_overlapping_pairs(groups)):
+        return []
+    with_keys = {name for group in groups if group.keys for name in group.names}
+    listed_ids = {line.id for line in views.only(with_keys).lines}
+    return [group for group in groups if any(views[name].id in listed_ids for name in group.names)]
+
+
+def _outdated_lines(views: Views) -> list[tuple[Peer, Slots]]:
+    """Return each line that gives a node slots which that node does not serve, together with these slots."""
+    served_by_id = {view.id: view.me.slots for view in views.values()}
+    outdated = []
+    for line in views.lines:
+        if former_slots := line.slots - served_by_id.get(line.id, NO_SLOTS):
+            outdated.append((line, former_slots))
+    return outdated
 
 
 def _dominant_group(groups: Sequence[_Group]) -> _Group | None:
@@ -173,11 +197,7 @@ def outranked_owner_refusals(views: Views) -> Iterator[Problem]:
     groups = _owning_groups(views)
     if len(groups) < 2 or any(_overlapping_pairs(groups)):
         return
-    served_by_id = {view.id: view.me.slots for view in views.values()}
-    outdated = []  # (line about a former owner, the slots in that line that the former owner does not serve)
-    for line in views.lines:
-        if former_slots := line.slots - served_by_id.get(line.id, NO_SLOTS):
-            outdated.append((line, former_slots))
+    outdated = _outdated_lines(views)
     for name, view in views.items():
         for former_owner, former_slots in outdated:
             contested = former_slots & view.me.slots

@@ -14,7 +14,7 @@ from clusterboot.core.safety.separate_clusters import plan_slot_drops, with_merg
 from clusterboot.errors import Problem
 from clusterboot.topology import Tls, Topology
 from tests.harness.problem_cases import sections, shown
-from tests.models.world import World, build, sketch, slots
+from tests.models.world import World, build, sketch, slots, stranger
 
 FOUR = sketch("a b c d", replicas=1)
 
@@ -118,3 +118,40 @@ def test_restore_is_not_named_for_a_cluster_that_lacks_slots() -> None:
 def test_one_server_with_old_keys_is_emptied_before_a_formed_cluster_is_reset() -> None:
     [problem] = adopt_cluster(FOUR, build(FOUR, "a:0-8191 b:8192-16383 c:0-5,9 c*8", "ab").views()).refusals
     assert problem.advice.startswith("1. if the data on c (8 keys) is an unwanted leftover")
+
+
+HALVES = "a:0-8191 b:8192-16383"
+
+
+def half_formed(text: str = f"{HALVES} a*1") -> World:
+    """The bus port of a was closed, so a lists the nodes that it has met, and they do not list a."""
+    world = build(FOUR, text, "bcd")
+    world["a"].knows |= set("bcd")
+    return world
+
+
+def refusal_codes(world: World) -> list[str]:
+    return [problem.code for problem in adopt_cluster(FOUR, world.views()).refusals]
+
+
+def test_an_empty_group_joins_the_group_with_keys_that_already_lists_it() -> None:
+    assert refusal_codes(half_formed()) == []
+
+
+def test_an_empty_group_that_the_group_with_keys_does_not_list_is_refused() -> None:
+    assert refusal_codes(build(FOUR, f"{HALVES} a*1", "bcd")) == ["two-clusters-with-keys"]
+    assert refusal_codes(half_formed(f"{HALVES} b*1")) == ["two-clusters-with-keys"]
+
+
+def test_a_listed_group_is_refused_if_it_has_keys_too() -> None:
+    assert refusal_codes(half_formed(f"{HALVES} a*1 b*1")) == ["two-clusters-with-keys"]
+
+
+def test_a_listed_group_is_refused_if_a_slot_has_two_owners() -> None:
+    assert "two-clusters-with-keys" in refusal_codes(half_formed("a:0-9000 b:8192-16383 a*1"))
+
+
+def test_a_listed_group_is_refused_if_its_slots_are_listed_with_another_owner() -> None:
+    world = half_formed()
+    world["a"].lines = (stranger(1, flags=("master", "fail"), slots=slots("9000")),)
+    assert "two-clusters-with-keys" in refusal_codes(world)
