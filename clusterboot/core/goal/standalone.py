@@ -22,10 +22,15 @@ from clusterboot.core.nodes.ports import redis_cli_line
 from clusterboot.core.nodes.versions import needs_unprotected_bus
 from clusterboot.core.nodes.views import View, to_int
 from clusterboot.core.results import NodeRow, StandaloneResult
-from clusterboot.core.safety.fence import fenced_problem, is_fenced
+from clusterboot.core.safety.fence import FENCE_SETTING, fenced_problem, is_fenced
+from clusterboot.core.safety.preflight import describe_databases
 from clusterboot.errors import Exit, Problem, node_problem, warning
 from clusterboot.topology import Node, Topology
+from clusterboot.wire.replies import ENABLE_CLUSTER
 
+_SETTINGS = ("save", "appendonly", "databases", BUS_PROTECTED_MODE, "tls-cluster", FENCE_SETTING)
+# Each setting gets its own CONFIG GET, because only Redis 7.0 and later accept several in one command.
+CONVERSION_QUERIES = tuple(("CONFIG", "GET", setting) for setting in _SETTINGS)
 # For example, "cmdstat_get:calls=21,usec=175".
 _CALLS = re.compile(r"^cmdstat_(?P<command>[^:\n]+):(?:.*,)?calls=(?P<calls>\d+)", re.MULTILINE)
 SAME_SLOT_LIMIT = "all keys in one command or transaction must be in the same hash slot"
@@ -104,6 +109,39 @@ def conversion_report(
     warnings = (*_setup_warnings(server, view, needed), *_command_warnings(server, view))
     reasons = (problem, *_start_problems(node, view))
     return StandaloneResult(topology, nodes=(row,), reasons=reasons, warnings=warnings)
+
+
+def with_conversion_advice(problem: Problem, view: View) -> Problem:
+    """Return the problem of a standalone server in a topology, with the steps that keep its keys."""
+    needed = join_words([f"'{setting}'" for setting in _needed_settings(view)])
+    if view.info.get("role") == "slave":
+        # A server with 'replicaof' refuses to start as a cluster node. One with keys would claim their slots.
+        step = (
+            "once its primary is a cluster node, remove 'replicaof' from this replica's config file, and "
+            f"set {needed}. Stop it with 'SHUTDOWN SAVE', move dump.rdb and appendonly* away, and start it "
+            "empty"
+        )
+        primary = view.sync_source if view.sync_source.port else view.sync_source.host
+        message = f"{problem.message} It is a replica of {primary}."
+        return problem._replace(message=message).with_hint(server_steps=step)
+    if view.hides_info:
+        return problem.as_server_step()
+    message = problem.message
+    other_databases = sorted(number for number in view.databases if number != 0)
+    if view.databases:
+        other_key_count = sum(view.databases[number] for number in other_databases)
+        outside = f", {other_key_count} of them outside database 0" if other_databases else ""
+        message += f" It has {count_of(view.key_count, 'key')}{outside}."
+    steps = []
+    if other_databases and not _supports_databases(view):
+        steps.append(
+            f"move the keys in {describe_databases(other_databases)} to database 0 "
+            f"('SELECT {other_databases[0]:d}', 'MOVE key 0'), or delete them"
+        )
+    if to_int(view.info.get("connected_slaves", "")):  # a Sentinel would promote one during the restart
+        steps.append("if Sentinels monitor it, run 'SENTINEL REMOVE' with its name on each")
+    steps.append(ENABLE_CLUSTER.format(needed))
+    return problem._replace(message=message).with_hint(server_steps=". Then ".join(steps))
 
 
 def _needed_settings(view: View) -> Iterator[str]:

@@ -2,17 +2,13 @@
 
 from __future__ import annotations
 
-from clusterboot.base.addresses import BUS_PROTECTED_MODE
-from clusterboot.core.goal.standalone import Standalone, command_calls, conversion_report
+from clusterboot.core.goal.standalone import CONVERSION_QUERIES, Standalone, command_calls, conversion_report
 from clusterboot.core.results import StandaloneResult
-from clusterboot.core.safety.fence import FENCE_SETTING
 from clusterboot.topology import Topology
 from clusterboot.wire.ask import Asker, as_text, ask_or_raise
 from clusterboot.wire.replies import as_list, parse_config
 
 _SENTINEL_CHANNEL = "__sentinel__:hello"  # where Sentinels announce the servers that they monitor
-# Each setting gets its own CONFIG GET, because only Redis 7.0 and later accept several in one command.
-_SETTINGS = ("save", "appendonly", "databases", BUS_PROTECTED_MODE, "tls-cluster", FENCE_SETTING)
 
 
 async def examine_server(topology: Topology, fleet: Asker, *, login: str, ask_pass: bool) -> StandaloneResult:
@@ -30,7 +26,7 @@ async def examine_server(topology: Topology, fleet: Asker, *, login: str, ask_pa
         ("COMMAND", "INFO", *used_commands),
         ("FUNCTION", "LIST"),
         ("PUBSUB", "NUMSUB", _SENTINEL_CHANNEL),
-        *(("CONFIG", "GET", setting) for setting in _SETTINGS),
+        *CONVERSION_QUERIES,
     )
     match subscribers:
         case [_channel, int(count)]:

@@ -8,10 +8,11 @@ from contextlib import AbstractAsyncContextManager
 from dataclasses import replace
 from shlex import quote
 
-from clusterboot.base.addresses import BUS_PROTECTED_MODE, Endpoint
+from clusterboot.base.addresses import Endpoint
 from clusterboot.base.causes import Cause
 from clusterboot.base.deadline import note_progress
-from clusterboot.base.wording import count_of, join_words
+from clusterboot.base.wording import join_words
+from clusterboot.core.goal.standalone import CONVERSION_QUERIES, with_conversion_advice
 from clusterboot.core.nodes import parsing
 from clusterboot.core.nodes.borrowed import SETTINGS
 from clusterboot.core.nodes.replication_history import (
@@ -22,14 +23,12 @@ from clusterboot.core.nodes.replication_history import (
     started_without_aof,
     was_promoted,
 )
-from clusterboot.core.nodes.versions import needs_unprotected_bus
 from clusterboot.core.nodes.views import View, to_int
 from clusterboot.core.safety.fence import fenced_problem, is_fenced
-from clusterboot.core.safety.preflight import describe_databases
 from clusterboot.errors import NodeFailed, Problem, node_problem, raise_problems
 from clusterboot.wire import ask, replies
 from clusterboot.wire.ask import Asker, as_text
-from clusterboot.wire.replies import ENABLE_CLUSTER, Command, Rejected, Reply, explain_reply, parse_config
+from clusterboot.wire.replies import Command, Rejected, Reply, explain_reply, parse_config
 
 # Max nodes in a cluster that counts as small. Reading 64 CLUSTER NODES replies of 64 lines takes less than
 # one tick of the servers' 100 ms cron, and the screen can show every link as it is established.
@@ -208,53 +207,20 @@ def _note_loading(name: str, info_reply: Reply) -> None:
 
 
 async def _cluster_info_problem(fleet: Asker, name: str, info: Reply, refused: Rejected) -> Problem:
-    """Return why a node rejects CLUSTER INFO.
-
-    For a standalone server with keys, the problem also explains how to keep the keys.
-    """
+    """Return why a node rejects CLUSTER INFO. For a standalone server, that includes how to convert it."""
     problem = explain_reply(refused, name)
     if problem.cause is not Cause.CLUSTER_DISABLED:
         return problem
-    fields, databases = parsing.parse_info(info)
-    view = View(name, ip="", peers=(), info=fields)  # a partial view, since this is no cluster node
-    if view.hides_info:
-        return problem.as_server_step()
-    # Check for the fence that `migrate` sets. The usual hint advises a restart, which would lift the fence.
-    if "min_slaves_good_slaves" in fields:
-        [reply] = await fleet.ask(name, _MIN_REPLICAS)
-        view = replace(view, config=parse_config(reply))
-        if is_fenced(view):
-            # Report the fence instead, but keep the exit code for a server without cluster support.
-            return fenced_problem([name])._replace(exit=problem.exit)
-
-    other_databases = {number: keys for number, keys in sorted(databases.items()) if number != 0}
-    message = problem.message
-    if databases:
-        key_count = sum(databases.values())
-        outside_clause = ""
-        if other_databases:
-            outside_clause = f", {sum(other_databases.values())} of them outside database 0"
-        message += f" It has {count_of(key_count, 'key')}{outside_clause}."
-
-    settings = ["'cluster-enabled yes'"]
-    if needs_unprotected_bus(view):
-        settings.append(f"'{BUS_PROTECTED_MODE} no'")
-    first_step = ""
-    # With keys outside database 0, a server starts in cluster mode only if it supports several databases in
-    # that mode. Valkey 9 introduced that support.
-    supports_databases = view.kind == "valkey" and view.version.major >= 9
-    if other_databases and supports_databases:
-        # Advise at least as many databases as the server has now. Clients may select any of them, even a
-        # database that is empty right now.
-        [reply] = await fleet.ask(name, ("CONFIG", "GET", "databases"))
-        configured_count = to_int(parse_config(reply).get("databases", ""))
-        needed_count = max(other_databases) + 1
-        settings.append(f"'cluster-databases {max(configured_count, needed_count)}'")
-    elif other_databases:
-        first_step = f"move the keys in {describe_databases(list(other_databases))} to database 0 "
-        first_step += f"('SELECT {min(other_databases):d}', 'MOVE key 0'), or delete them. Then "
-    step = first_step + ENABLE_CLUSTER.format(join_words(settings))
-    return problem._replace(message=message).with_hint(server_steps=step)
+    if isinstance(info, Rejected):
+        [role] = await fleet.ask(name, ask.ROLE)
+        fields, databases = role_fields(role), {}
+    else:
+        fields, databases = parsing.parse_info(info)
+    config = parse_config(*await fleet.ask(name, *CONVERSION_QUERIES))
+    view = View(name, ip="", peers=(), info=fields, config=config, databases=databases)  # it has no peers
+    if is_fenced(view):  # the usual advice is a restart, which would lift the fence of `migrate`
+        return fenced_problem([name])._replace(exit=problem.exit)
+    return with_conversion_advice(problem, view)
 
 
 def _info_from_role(
