@@ -315,6 +315,8 @@ def login_problem(reply: Rejected, node: Node, password: str) -> Problem:
         check_hint = f"check {source}"
         if auth.username:
             check_hint += f", and the username {auth.username}"
+    if not auth.username:  # a server gives the same reply for a wrong password and for a disabled user
+        check_hint += ". If the default user is off, also set 'username' in 'auth'"
     notes = []
     if username_flaws := _flaws_in(auth.username or ""):
         notes.append(f"the username has {join_words(username_flaws)}")

@@ -41,8 +41,8 @@ _KNOWN_ERRORS = {
         r"NOAUTH\b|ERR operation not permitted",
         "{node} requires a password, but the topology does not specify one.",
         "add 'auth: {{password_env: REDIS_PASSWORD}}' to the topology, and export the password in that "
-        "variable. Replicas also need it. If the servers have no masterauth yet, set it in their config "
-        "files and at runtime:",
+        "variable. If the default user is off, also set 'username' in 'auth'. Replicas need the password "
+        "too. If the servers have no masterauth yet, set it in their config files and at runtime:",
     ),
     "wrong-password": (
         r"WRONGPASS\b|ERR invalid password",

@@ -33,7 +33,8 @@ _LAST_PORT = 55535  # a higher client port leaves no room for the bus port
 # A password from --ask-pass is not saved. The topology file names this environment variable instead.
 _AUTH_VARIABLE = "REDIS_PASSWORD"
 _HINT_BY_CODE = {
-    "auth-required": "add --password-env, --password-file or --ask-pass",
+    "auth-required": "add --password-env, --password-file or --ask-pass; if the default user is off, also "
+    "--username",
     "no-password": "set it, or switch to another option: --password-env, --password-file or --ask-pass",
     "connection-lost": "check the port: bus ports close connections, and so do TLS ports without --tls",
     "not-redis": "check the host and port; add --tls if the server requires TLS",

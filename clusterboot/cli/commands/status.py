@@ -42,7 +42,8 @@ _PORT_HINT = (
     f"topology file for '{STATUS}'"
 )
 _HINTS = {
-    "auth-required": "add --password-env NAME (the variable that holds the password) or --ask-pass",
+    "auth-required": "add --password-env NAME (the variable that holds the password) or --ask-pass; if the "
+    "default user is off, also --username",
     "no-password": "export the variable and give its name without '$', or use --ask-pass",
     "connection-lost": _PORT_HINT,
     "not-redis": _PORT_HINT,
