@@ -17,6 +17,7 @@ from clusterboot.base.addresses import BUS_OFFSET, Endpoint, is_ip_address, is_l
 from clusterboot.base.command_lines import call_line, config_set_lines
 from clusterboot.base.wording import join_few
 from clusterboot.base.x509 import Certificate
+from clusterboot.core.application.announced_ports import restart_note
 from clusterboot.core.nodes.addressing import (
     ANNOUNCE_HOSTNAME,
     ANNOUNCE_IP,
@@ -245,7 +246,8 @@ def _announce_remedy(group: Sequence[Redirect]) -> Remedy:
     pins_ip = any(setting in _HOST_SETTINGS for changes in changes_by_node.values() for setting in changes)
     caveat = f" ({MUST_BE_FIXED})" if pins_ip else ""
     hint = "run this, which takes a few seconds to spread, and make the same change in the config files"
-    return Remedy(hint=f"{hint}{caveat}:", commands=config_set_lines(changes_by_node))
+    restart = restart_note(suspect.view for suspect in group if suspect.address.port != suspect.node.port)
+    return Remedy(hint=f"{hint}{caveat}{restart}:", commands=config_set_lines(changes_by_node))
 
 
 def _setting_for_host(view: View, host: str) -> str:

@@ -10,6 +10,7 @@ from clusterboot.base.addresses import Endpoint
 from clusterboot.base.causes import Cause
 from clusterboot.base.command_lines import UP, quote_argument
 from clusterboot.base.wording import duration
+from clusterboot.core.application.announced_ports import OtherPort, port_for_replica, port_remedy
 from clusterboot.core.diagnosis import failed_syncs, replica_tls
 from clusterboot.core.diagnosis.bus import Evidence
 from clusterboot.core.diagnosis.reasons import Findings
@@ -135,6 +136,15 @@ class _Replica:
         _earlier, later = self.buffers
         return later
 
+    @property
+    def other_port(self) -> OtherPort | None:
+        """The port that it dials in vain, if its primary announces that port without listening on it."""
+        node = next((node for node in self.nodes if node.name == self.primary), None)
+        if node is None or self.primary_view is None or self.accepted:
+            return None
+        other = port_for_replica(self.view, node, self.primary_view)
+        return other if other and self.info.get("master_port") == str(other.port) else None
+
     def problem(self, code: str, message: str, hint: str | None, **fields: Any) -> Problem:
         """Return a problem about this replica and its primary."""
         return not_ready(code, message, node=self.name, peer=self.known_primary, hint=hint, **fields)
@@ -204,6 +214,23 @@ def _old_primary_address(replica: _Replica) -> Iterator[Problem]:
         detail = f" because it still connects to the primary's old address, {replica.dialed}"
         hint = f"run '{UP}' to give {replica.name} the new address"
         yield replica.lag_problem(detail, hint, commands=(UP,))
+
+
+def _tls_port_announced(replica: _Replica) -> Iterator[Problem]:
+    other = replica.other_port
+    if other and other.is_tls_port:
+        yield _other_port_problem(replica, other)._replace(lasting=Lasting.UNTIL_FIXED)
+
+
+def _other_port_announced(replica: _Replica) -> Iterator[Problem]:
+    if other := replica.other_port:
+        yield _other_port_problem(replica, other)
+
+
+def _other_port_problem(replica: _Replica, other: OtherPort) -> Problem:
+    detail = f". Its link to {replica.dialed} is {replica.link} (INFO replication). {other.fact}"
+    remedy = port_remedy(other, replica.nodes, replica.views)
+    return replica.lag_problem(detail, hint=None).with_hint(**remedy)
 
 
 def _tls_settings(replica: _Replica) -> Iterator[Problem]:
@@ -418,6 +445,7 @@ _RULES: tuple[Callable[[_Replica], Iterator[Problem]], ...] = (
     _primary_lost,
     _missed_restart,
     _just_synced,
+    _tls_port_announced,  # must precede `_tls_settings`, which would blame the replica
     _tls_settings,
     _old_primary_address,
     _lacks_module,
@@ -436,6 +464,8 @@ _RULES: tuple[Callable[[_Replica], Iterator[Problem]], ...] = (
     # Must precede `_connections_rejected`, because a failed TLS handshake may count as a rejected connection.
     _certificate_rejected,
     _connections_rejected,
+    # Must follow the other causes, because such a port is also common behind NAT, where it works.
+    _other_port_announced,
     _link_down,
 )
 

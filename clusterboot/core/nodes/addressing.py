@@ -25,6 +25,7 @@ from clusterboot.topology import Announce, Node, Topology
 
 ANNOUNCE_IP = "cluster-announce-ip"
 ANNOUNCE_PORT = "cluster-announce-port"
+ANNOUNCE_TLS_PORT = "cluster-announce-tls-port"
 ANNOUNCE_BUS_PORT = "cluster-announce-bus-port"
 ANNOUNCE_HOSTNAME = "cluster-announce-hostname"
 _CLIENT_IP = "cluster-announce-client-ipv4"
@@ -168,7 +169,7 @@ def setting_name(setting: str, view: View) -> str:
     clients_use_tls = has_tls_port and view.me.port == peer_port(view, tls=True)
     uses_tls = clients_use_tls or bus_has_tls(view)
     if uses_tls and setting == ANNOUNCE_PORT:
-        return "cluster-announce-tls-port"
+        return ANNOUNCE_TLS_PORT
     return setting
 
 

@@ -23,10 +23,10 @@ def peer_port(node: View, *, tls: bool) -> int:
     """
     setting = "cluster-announce-tls-port" if tls else "cluster-announce-port"
     announced = to_int(node.config.get(setting, ""))
-    return announced or _listening_port(node, tls=tls) or node.me.port
+    return announced or listening_port(node, tls=tls) or node.me.port
 
 
-def _listening_port(node: View, *, tls: bool) -> int:
+def listening_port(node: View, *, tls: bool) -> int:
     """Return the port on which a node listens for TLS clients if `tls`, else for others; 0 if unknown."""
     if tls:
         return to_int(node.config.get("tls-port", ""))
@@ -57,7 +57,7 @@ def bus_has_tls(node: View) -> bool:
 
 def default_bus_port(node: View, *, tls: bool) -> int:
     """Return the bus port that a node opens if it starts with tls-cluster set to `tls`; 0 if unknown."""
-    client_port = _listening_port(node, tls=tls)
+    client_port = listening_port(node, tls=tls)
     if not client_port:
         return 0
     return client_port + BUS_OFFSET
@@ -121,7 +121,7 @@ def is_dialing(replica: View, node: View) -> bool:
     if is_port_unknown or port == dialed_port(caller=replica, node=node, link="replication"):
         return True
     # If CONFIG is refused, `dialed_port` may be wrong, so also accept the node's other known ports.
-    return port in (node.me.port, _listening_port(node, tls=False))
+    return port in (node.me.port, listening_port(node, tls=False))
 
 
 def may_dial(replica: View, line: Peer) -> bool:
@@ -162,5 +162,5 @@ def dials_old_address(replica: View, primary: View) -> bool:
         # Port 0 may only mean that the port is unknown. But a replica that uses TLS really dials port 0 if it
         # started before its primary had a tls-port. That address is outdated once the primary has a tls-port.
         really_dials_zero = replica.info.get("master_port") == "0"
-        return really_dials_zero and _listening_port(primary, tls=True) > 0
+        return really_dials_zero and listening_port(primary, tls=True) > 0
     return port != dialed_port(caller=replica, node=primary, link="replication")

@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 
 from clusterboot.base.x509 import Certificate
-from clusterboot.core.application import addresses
+from clusterboot.core.application import addresses, announced_ports
 from clusterboot.core.application.certificates import client_expiry_warnings, expiry_warnings
 from clusterboot.core.application.families import mixed_family_warnings
 from clusterboot.core.control.other_run import with_many_clients
@@ -64,6 +64,8 @@ async def _address_warnings(fleet: Asker, topology: Topology, views: Views, chai
         tls_warnings += addresses.tls_address_warnings(redirects, verified_certificates)
         # `tls_address_warnings` has covered the redirects to plaintext ports.
         redirects = [redirect for redirect in redirects if not redirect.is_plaintext]
+    else:
+        tls_warnings += announced_ports.tls_port_warnings(topology, views)
     reachable = await reachable_among(list(addresses.addresses_to_probe(redirects)))
     dialed = {redirect.node.name: redirect.reached for redirect in redirects if redirect.is_suspect}
     direct = await reached_directly(fleet, dialed)
@@ -77,6 +79,15 @@ async def _address_warnings(fleet: Asker, topology: Topology, views: Views, chai
         *mixed_family_warnings(hosts, views),
         *tls_warnings,
     ]
+
+
+async def planned_port_warnings(
+    topology: Topology, views: Views, primary_of: Mapping[str, str]
+) -> list[Problem]:
+    """Try the ports that nodes will announce once they have joined. `primary_of` has the planned replicas."""
+    doubtful = announced_ports.ports_to_probe(topology, views, primary_of)
+    reachable = await reachable_among([other.address for other in doubtful])
+    return list(announced_ports.closed_port_warnings(doubtful, reachable, topology.nodes, views))
 
 
 async def _session_chains(fleet: Asker, views: Views) -> Chains:

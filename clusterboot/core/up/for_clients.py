@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections import Counter
 from collections.abc import Collection
+from contextlib import suppress
 
 from clusterboot.core.application.families import planned_family_warnings
 from clusterboot.core.application.settings import Layout
@@ -11,7 +13,7 @@ from clusterboot.core.goal.examine import Goal
 from clusterboot.core.goal.reported_zones import reported_zone_warnings
 from clusterboot.core.goal.situation import root_primary
 from clusterboot.core.nodes.masterauth import primary_by_replica
-from clusterboot.core.observe.client_access import access_warnings
+from clusterboot.core.observe.client_access import access_warnings, planned_port_warnings
 from clusterboot.core.observe.setups import setup_warnings
 from clusterboot.core.plan.steps import Detach, Failover, MoveSlots, Replicate
 from clusterboot.core.up.run import Run
@@ -67,6 +69,9 @@ async def warn_about_access(run: Run, goal: Goal) -> None:
     warnings = await access_warnings(run.fleet, run.topology, goal.views, _time_limit(run))
     if run.dry_run:
         warnings += planned_family_warnings(run.topology, goal.views)
+        with suppress(TimeoutError):
+            async with asyncio.timeout_at(_time_limit(run)):
+                warnings += await planned_port_warnings(run.topology, goal.views, goal.target.primary_of)
     run.warn(warnings)
 
 

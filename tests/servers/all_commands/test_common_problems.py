@@ -153,6 +153,22 @@ def password_wrong(scene: Scene) -> None:  # redis/redis#5671
 
 
 @row("redis70")
+def default_user_off(scene: Scene) -> None:
+    scene.start(6, "--masteruser", "shop", password=PASSWORD)
+    scene.on_all(scene.nodes.ok, "ACL", "SETUSER", "shop", "on", f">{PASSWORD}", "~*", "&*", "+@all")
+    scene.on_all(scene.nodes.ok, "ACL", "SETUSER", "default", "off")
+    os.environ["ORDERS_PASSWORD"] = PASSWORD
+    for code in ("auth-required", "wrong-password"):
+        scene.reports(5, "up", FILE)
+        scene.says(code, 0)
+        scene.advises("default user is off, also set 'username' in 'auth'")
+        scene.edit(auth=AUTH)
+    scene.edit(auth={"username": "shop", **AUTH})
+    run("up", FILE)
+    run("call", FILE, "--", "ACL", "SETUSER", "default", "on")  # the final check logs in as that user
+
+
+@row("redis70")
 def masterauth_missing(scene: Scene) -> None:
     scene.start(6, "--masterauth", "", password=PASSWORD)
     scene.edit(auth=AUTH)
@@ -172,6 +188,54 @@ def cluster_mode_off(scene: Scene) -> None:
     scene.advises("cluster-enabled yes", "start")
     scene.options.clear()
     scene.servers.restart(2)
+    run("up", FILE)
+
+
+@row("redis810")
+def primary_with_a_replica_called_a_cluster(scene: Scene) -> None:
+    scene.options = dict.fromkeys((0, 1), ("--cluster-enabled", "no"))
+    scene.start(2)
+    scene.edit(replicas=1)
+    scene.nodes.ok(1, "REPLICAOF", *scene.names[0].split(":"))
+    scene.nodes.until(lambda: scene.nodes.info(1, "replication")["master_link_status"] == "up", "the sync")
+    scene.write()
+    scene.reports(5, "up", FILE)
+    scene.says("cluster-disabled", 0, "30 keys")
+    scene.advises("SENTINEL REMOVE", "cluster-enabled yes", "SHUTDOWN SAVE")
+    scene.options.clear()
+    scene.nodes.shut_down(0)
+    scene.servers.restart(0)
+    scene.reports(5, "up", FILE)
+    scene.says("cluster-disabled", 1, f"replica of {scene.names[0]}")
+    scene.advises("once its primary is", "remove 'replicaof'", "cluster-enabled yes", "start it empty")
+    scene.servers.wipe(1)
+    run("up", FILE)
+
+
+@row("redis810")
+def announced_port_is_closed(scene: Scene) -> None:
+    [port] = free_ports(1)
+    scene.start(6)
+    scene.nodes.ok(0, "CONFIG", "SET", "cluster-announce-port", port)
+    scene.reports(0, "up", FILE, "--dry-run")
+    scene.says("address-unusable", 0, rf"announces port {port} \(cluster-announce-port\)")
+    scene.reports(4, "up", FILE)
+    scene.says("replica-out-of-sync", 0, 3, rf"announces port {port} \(cluster-announce-port\)")
+    scene.paste()
+    run("up", FILE)
+
+
+@row("valkey80-tls")
+def tls_port_announced_to_clients_without_tls(scene: Scene) -> None:
+    scene.start(6)
+    Path(FILE).write_text(scene.servers.topology(replicas=1))
+    for index, port in enumerate(scene.servers.tls_ports.values()):
+        scene.nodes.ok(index, "CONFIG", "SET", "cluster-announce-port", port)
+    scene.reports(0, "up", FILE, "--dry-run")
+    scene.says("address-unusable", 0, r"announces its TLS port \d+ \(cluster-announce-port\)")
+    scene.reports(4, "up", FILE)
+    scene.says("replica-out-of-sync", 0, r"announces its TLS port \d+ \(cluster-announce-port\)")
+    scene.paste()
     run("up", FILE)
 
 
