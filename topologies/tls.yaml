@@ -9,4 +9,4 @@ tls:
   ca: pki/ca.pem
   cert: pki/client.pem
   key: pki/client.key
-  min_version: "1.2"                # quoted, because YAML reads 1.2 as a number
+  min_version: "1.2"                # or "1.3"

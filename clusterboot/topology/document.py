@@ -1,5 +1,7 @@
 """Decode a file and parse its YAML into plain values, recording the position of every key and value.
 
+Every scalar except null stays text, because only its key says whether it is a number; see `reader`.
+
 This module reads the parser's events instead of calling `yaml.compose`. That function loses the position of
 aliases, and it crashes the interpreter on deep nesting, because the C loader recurses without a limit.
 
@@ -11,6 +13,7 @@ from __future__ import annotations
 
 import json
 import re
+from math import isfinite
 from typing import Any, Final
 
 import yaml
@@ -34,7 +37,7 @@ INVALID: Final = object()
 
 # Everything outside the printable set of YAML 1.1 and 1.2 (c-printable).
 _CONTROL_CHARACTER = re.compile("[^\t\n\r\x20-\x7e\x85\xa0-\ud7ff\ue000-\ufffd\U00010000-\U0010ffff]")
-# Unquoted scalars follow YAML 1.2, except that yes/no/on/off are booleans, as in YAML 1.1. Numbers that the
+# Numbers and booleans follow YAML 1.2, except that yes/no/on/off are booleans, as in 1.1. Numbers that the
 # two versions read differently (octal, 7_001, 12:30) remain text, so that a port is never misread.
 _INT = re.compile(r"[-+]?(?:0|[1-9][0-9]{0,17})")
 _FLOAT = re.compile(r"[-+]?(?:\.[0-9]+|(?:0|[1-9][0-9]*)(?:\.[0-9]*)?)(?:[eE][-+]?[0-9]{1,4})?")
@@ -43,9 +46,6 @@ _YAML_KEYWORDS: dict[str, object] = {
     **dict.fromkeys(("", "~", "null", "Null", "NULL"), EMPTY),
     **dict.fromkeys(("true", "True", "TRUE", "yes", "Yes", "YES", "on", "On", "ON"), True),
     **dict.fromkeys(("false", "False", "FALSE", "no", "No", "NO", "off", "Off", "OFF"), False),
-    **dict.fromkeys((".inf", ".Inf", ".INF", "+.inf", "+.Inf", "+.INF"), float("inf")),
-    **dict.fromkeys(("-.inf", "-.Inf", "-.INF"), float("-inf")),
-    **dict.fromkeys((".nan", ".NaN", ".NAN"), float("nan")),
 }
 _Value = tuple[Any, Span]
 # The size of an undefined anchor, or of one whose value is still being read. Any other size is at least 1.
@@ -125,7 +125,8 @@ class _Parser:
             span.text = event.value
             span.unquoted = event.implicit[0]  # PyYAML's flag for a plain scalar without a tag
             if event.tag in _SCALAR_TAGS:
-                value = plain_value(event.value) if span.unquoted else event.value
+                is_null = span.unquoted and plain_value(event.value) is EMPTY
+                value = EMPTY if is_null else event.value
             else:
                 self._report_tag(span)
                 value = INVALID
@@ -232,9 +233,9 @@ class _Parser:
 
 
 def plain_value(text: str) -> object:
-    """Return the value of an unquoted scalar: a boolean, a number, text, or EMPTY for null."""
+    """Return what an unquoted scalar looks like: a boolean, a finite number, text, or EMPTY for null."""
     if text in _YAML_KEYWORDS:
         return _YAML_KEYWORDS[text]
     if _INT.fullmatch(text):
         return int(text)
-    return float(text) if _FLOAT.fullmatch(text) else text
+    return float(text) if _FLOAT.fullmatch(text) and isfinite(float(text)) else text

@@ -9,7 +9,6 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from math import isfinite
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -20,13 +19,14 @@ from clusterboot.topology.excerpts import Span, excerpt, may_have_password
 from clusterboot.topology.model import REPEATABLE_SETTINGS, Announce, Auth, Role, Secret, Servers, Tls
 
 Schema = dict[str, Any]
+MODERN_TERMS = {"master": "primary", "slave": "replica"}
 
 
 class Spec(NamedTuple):
     """The requirement on a value.
 
     `expected` describes the requirement. In a message, it follows the words "must be". `schema` is the
-    value's JSON Schema.
+    value's JSON Schema. Its type decides how a scalar is read.
 
     `convert` checks anything that the schema cannot express, and returns the value to store. It raises
     ValueError for an invalid value. The error has a message only if `expected` is not enough.
@@ -114,8 +114,7 @@ def _parse_path(text: str) -> Path:
 def _format_setting(value: str | float | bool) -> str:
     if isinstance(value, bool):
         return "yes" if value else "no"
-    is_valid = value.isprintable() if isinstance(value, str) else isfinite(value)
-    if not is_valid:
+    if not str(value).isprintable():
         raise ValueError
     return str(value)
 
@@ -153,13 +152,13 @@ def _parse_member(text: str) -> AddressPattern | str:
 
 def _parse_slots(given: str | int | list[str | int]) -> Slots:
     """Return a node's slots, or the empty set for `none`."""
-    parts = given if isinstance(given, list) else [given]
-    if "none" in parts:
+    entries = given if isinstance(given, list) else [given]
+    parts = [str(entry) for entry in entries]
+    if any(part.lower() == "none" for part in parts):
         if len(parts) > 1:
             raise ValueError("'none' cannot be combined with other slots")
         return Slots()
-    text = ",".join(map(str, parts))
-    slots = Slots.parse(text)
+    slots = Slots.parse(",".join(parts))
     if not slots:
         raise ValueError  # the only way to assign no slots is `none`
     return slots
@@ -210,20 +209,20 @@ HOST = Spec("a single hostname or IP address", _HOST, check_host)
 ANNOUNCED_HOST = Spec("a hostname or an IP address", _HOST, check_host)
 SERVER_NAME = Spec("a hostname", _HOST, check_host)
 PORT = Spec("a whole number from 1 to 65535", _schema("integer", maximum=65535, minimum=1))
-ID = Spec("a node ID of 40 hex digits, in quotes", _schema("string", pattern="^[0-9a-fA-F]{40}$"), str.lower)
+ID = Spec("a node ID of 40 hex digits", _schema("string", pattern="^[0-9a-fA-F]{40}$"), str.lower)
 TEXT = Spec("a single line of text without leading or trailing spaces", _LINE, _check_line)
 PRIMARY = Spec("the name or address of a primary in this file", _LINE, _check_line)
 HUB = Spec("the name or address of a node in this file", _LINE, _check_line)
 COMMAND = Spec("the name or path of a server binary", _LINE, _check_line)
 FILE = Spec("a file path, relative to this file", _PATH, _parse_path)
 VARIABLE = Spec("the name of an environment variable", _VARIABLE)
-PASSWORD = Spec("non-empty text in quotes", _schema("string", minLength=1), Secret)
+PASSWORD = Spec("non-empty text", _schema("string", minLength=1), Secret)
 BOOLEAN = Spec("true or false", _BOOLEAN)
 ROLE = Spec("primary or replica", _schema("string", enum=["primary", "replica"]))
 STRATEGY = Spec("star or chain", _schema("string", enum=["star", "chain"]))
 SLOTS_MODE = Spec("auto or none", _schema("string", enum=["auto", "none"]))
 BALANCE = Spec("slots, keys, memory or load", _schema("string", enum=["slots", "keys", "memory", "load"]))
-TLS_VERSION = Spec('"1.2" or "1.3", in quotes', _schema("string", enum=["1.2", "1.3"]))
+TLS_VERSION = Spec("1.2 or 1.3", _schema("string", enum=["1.2", "1.3"]))
 VERSION = Spec("1", _schema("integer", const=1, maximum=1, minimum=1))
 PRIMARIES = Spec("a whole number from 1 to 2000", _schema("integer", maximum=2000, minimum=1))
 REPLICAS = Spec("a whole number from 0 to 1999", _schema("integer", maximum=1999, minimum=0))

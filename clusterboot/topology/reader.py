@@ -9,9 +9,9 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from clusterboot.topology.address import AddressError
-from clusterboot.topology.document import INVALID
+from clusterboot.topology.document import INVALID, plain_value
 from clusterboot.topology.excerpts import Span
-from clusterboot.topology.keys import MEMBERS, NODES, SECTIONS, TOPOLOGY, Schema, Spec
+from clusterboot.topology.keys import MEMBERS, MODERN_TERMS, NODES, SECTIONS, TOPOLOGY, Schema, Spec
 from clusterboot.topology.model import MAX_NODES
 
 KeyPath = tuple[str | int, ...]
@@ -58,7 +58,21 @@ def read_values(values: Any, span: Span, directory: Path = Path()) -> tuple[Any,
     return converted, reader.violations
 
 
-def is_valid(spec: Spec, value: str | int) -> bool:
+def typed_value(spec: Spec, text: str, *, unquoted: bool) -> object:
+    """Return what a scalar means under a key with this `spec`. If it has no such meaning, return `text`."""
+    word = text.lower()
+    if "enum" in spec.schema:
+        return MODERN_TERMS.get(word, word)
+    if not _has_type(text, spec.schema):  # the key takes no text, so quotes and letter case mean nothing
+        value = plain_value(word)
+    elif unquoted:  # it may take other types too, as a server setting does
+        value = plain_value(text)
+    else:
+        return text
+    return value if _has_type(value, spec.schema) else text
+
+
+def is_valid(spec: Spec, value: str) -> bool:
     """Return whether a scalar satisfies `spec`. Hints use this check to avoid suggesting an invalid value."""
     reader = _Reader(directory=Path())
     return reader.read(spec, value, Span(line=1, column=1), path=()) is not INVALID
@@ -75,6 +89,8 @@ class _Reader:
             return INVALID
         if isinstance(value, dict) and spec.section is not None:
             return self._read_section(spec, value, span, path)
+        if isinstance(value, str):
+            value = typed_value(spec, value, unquoted=span.unquoted)
         # Reject a list of nodes or members that has more than MAX_NODES entries. Do not read the entries.
         is_long_list = isinstance(value, list) and len(value) > MAX_NODES
         has_too_many_nodes = is_long_list and spec in (NODES, MEMBERS)
@@ -88,7 +104,7 @@ class _Reader:
         except ValueError as error:
             option_reason = error.option_message if isinstance(error, AddressError) else None
             return self._reject(Violation(path, span, value, spec, str(error), option_reason))
-        if not _is_within_limits(value, spec.schema):  # the limits apply to the value as it was written
+        if not _is_within_limits(value, spec.schema):  # the limits apply to the value before `convert`
             return self._reject(Violation(path, span, value, spec))
         if isinstance(converted, Path):
             return self._directory / converted

@@ -11,11 +11,11 @@ from itertools import islice
 from typing import Any
 
 from clusterboot.topology.address import MAX_LENGTH, AddressError, parse
-from clusterboot.topology.document import EMPTY, read_yaml
+from clusterboot.topology.document import EMPTY, plain_value, read_yaml
 from clusterboot.topology.excerpts import Span, is_showable
 from clusterboot.topology.file_problems import Problems
 from clusterboot.topology.keys import SECTIONS
-from clusterboot.topology.reader import KeyPath, read_values
+from clusterboot.topology.reader import KeyPath, read_values, typed_value
 from clusterboot.topology.writer import format_mapping, format_value
 
 _MAX_LINES = 100
@@ -196,9 +196,10 @@ def _format_nodes(value: Any) -> Iterator[str]:
 def translate_node_key(key: str, value: Any) -> tuple[str, Any]:
     """Translate a node's key and value into topology syntax. Unknown keys are returned unchanged."""
     role = _ROLES.get(key.lower())
-    if role and isinstance(value, bool):
+    switch = plain_value(str(value))
+    if role and isinstance(switch, bool):
         # As in 'master: true' or 'slave: false'.
-        is_primary = value if role == "primary" else not value
+        is_primary = switch if role == "primary" else not switch
         meant_role = "primary" if is_primary else "replica"
         return "role", meant_role
     key = _KEY_BY_FOREIGN_KEY.get(key.lower(), key)
@@ -209,6 +210,10 @@ def translate_node_key(key: str, value: Any) -> tuple[str, Any]:
         if address:
             host, port = address.groups()
             return key, f"{host}:{port}"
+    if key == "announce" and isinstance(value, dict):  # its keys have the same types as those of a node
+        return key, {name: translate_node_key(name, item)[1] for name, item in value.items()}
+    if key in _NODE_KEYS and isinstance(value, str):  # so that the hint shows a number without quotes
+        return key, typed_value(_NODE_KEYS[key].spec, value, unquoted=True)
     return key, value
 
 

@@ -182,7 +182,7 @@ def format_value(value: object) -> str:
     text = str(value)
     if isinstance(value, int | float):
         return text
-    # Text such as "no" or "7" needs quotes too, or it would be read as a boolean or a number.
+    # Text such as "no" or "7" gets quotes too, or editors and other tools would not read it as text.
     if _NEEDS_NO_QUOTES.fullmatch(text) and plain_value(text) == text:
         return text
     quoted = json.dumps(text, ensure_ascii=False)

@@ -21,14 +21,13 @@ from clusterboot.topology.excerpts import (
     truncate,
 )
 from clusterboot.topology.file_problems import MAX_PROBLEMS, Problems
-from clusterboot.topology.keys import SECTIONS
+from clusterboot.topology.keys import MODERN_TERMS, SECTIONS
 from clusterboot.topology.model import MAX_NODES
 from clusterboot.topology.reader import MISSING, UNKNOWN, KeyPath, Violation, is_valid
 from clusterboot.topology.rewrite import rewrite_hint, translate_node_key
 from clusterboot.topology.typos import closest_match, to_ascii
 from clusterboot.topology.writer import format_value
 
-_MODERN_TERMS = {"master": "primary", "slave": "replica"}
 # Only this many characters of a wrong value are compared with the valid choices.
 _MAX_WORD_LENGTH = 40
 # The name of the file's top level in `SECTIONS`.
@@ -65,8 +64,6 @@ _HINTS = (
     ((keys.ANNOUNCE, keys.PLAN, keys.SERVERS, keys.SETTINGS), r"[\w-]+[\s:=]+\S.*", _NAME_VALUE_HINT),
     ((keys.PLAN,), "star|chain", r"set plan: {strategy: \g<0>}"),
     ((keys.SERVERS,), _WORD, r"set servers: {command: \g<0>}"),
-    ((keys.BOOLEAN, keys.TLS), "(?i:true|yes)", "use true, without quotes"),
-    ((keys.BOOLEAN, keys.TLS), "(?i:false|no)", "use false, without quotes"),
 )
 
 
@@ -126,7 +123,7 @@ def _looks_foreign(violation: Violation) -> bool:
     if not path_in_node:  # the whole node, or the whole list
         return True
     if path_in_node == ("port",) and re.fullmatch("[0-9_]+", violation.span.text or ""):
-        return False  # the port only has extra quotes, zeros or underscores
+        return False  # this is a single port, though perhaps with extra zeros or underscores
     is_about_address = path_in_node == ("host",) or path_in_node == ("port",)
     return is_about_address or violation.value is MISSING
 
@@ -178,7 +175,7 @@ def _section_of(path: KeyPath) -> str:
 
 def _intended_key(word: str, section: str) -> str | None:
     """Return the key in `section` that was most likely meant by `word`."""
-    modern = re.sub("master|slave", lambda old: _MODERN_TERMS[old.group()], word.lower())
+    modern = re.sub("master|slave", lambda old: MODERN_TERMS[old.group()], word.lower())
     for owner, pattern, key in _KEY_ALIASES:
         if owner == section and re.fullmatch(pattern, modern):
             return key
@@ -221,10 +218,11 @@ def _guess_unknown_key(
     hint = rewritten
     value_span = violation.span.items[word]
     if section == "nodes" and value_span.text is not None:
-        key, value = translate_node_key(word, plain_value(value_span.text))
+        key, value = translate_node_key(word, value_span.text)
         if key != word and is_showable(value_span.text):
             intended = key
-            hint = rewritten or f"replace it with {key}: {format_value(value)}"
+            if plain_value(value_span.text) is not EMPTY:
+                hint = rewritten or f"replace it with {key}: {format_value(value)}"
     if section == _TOP_LEVEL:
         if "nodes" in value_span.keys:
             hint = "delete this line, and unindent the lines below it"
@@ -307,7 +305,7 @@ def _explain_value(violation: Violation, name: str = "") -> tuple[str, str, str 
     message = f"{name} must be {spec.expected}{found_suffix}"
     choices = spec.schema.get("enum", ())
     given = str(value)[:_MAX_WORD_LENGTH]
-    intended = _MODERN_TERMS.get(given.lower()) or closest_match(given, choices)
+    intended = closest_match(given, choices)
     if intended and isinstance(value, str):
         message += f"; did you mean '{intended}'?"
     return "topology-invalid-value", message, _value_hint(violation)
@@ -327,13 +325,9 @@ def _explain_empty(violation: Violation, name: str) -> tuple[str, str]:
     return f"{name} has no value; it must be {violation.spec.expected}", hint
 
 
-def _is_secret_under_auth(path: KeyPath) -> bool:
-    return "auth" in path and path[-1] != "username"
-
-
 def _may_be_password(violation: Violation) -> bool:
     """Return whether a value may be a password: under 'auth', or in a setting such as requirepass."""
-    if _is_secret_under_auth(violation.path):
+    if "auth" in violation.path and violation.path[-1] != "username":
         return True
     if not violation.span.text:
         return False
@@ -349,14 +343,7 @@ def _found_suffix(value: Any, span: Span) -> str:
     if isinstance(value, dict | list):
         kind = "mapping" if isinstance(value, dict) else "list"
         return f", not a {kind}" if value else f", not an empty {kind}"
-    text = span.text or ""
-    if isinstance(value, bool):
-        meaning = "true" if value else "false"
-        note = "" if text.lower() == meaning else f" (which is how YAML 1.1 reads {excerpt(text)})"
-        return f", not {meaning}{note}"
-    if isinstance(value, int | float):
-        return f", not the number {truncate(text, limit=40)}"
-    return found_clause(text) if text else ", not an empty string"
+    return found_clause(span.text) if span.text else ", not an empty string"
 
 
 def _value_hint(violation: Violation) -> str | None:
@@ -374,7 +361,7 @@ def _value_hint(violation: Violation) -> str | None:
         if match := re.fullmatch(pattern, text, re.DOTALL):
             return match.expand(hint)
     if not isinstance(value, str):
-        return _hint_to_quote(violation, text)
+        return None  # a number that is out of range
     if spec in (keys.SLOTS, keys.SLOTS_MODE):
         # Take two numbers as the ends of a range, whatever separates them.
         ends = [int(number) for number in re.findall(r"\d{1,5}", text[:100])]
@@ -387,26 +374,13 @@ def _value_hint(violation: Violation) -> str | None:
     return None
 
 
-def _hint_to_quote(violation: Violation, text: str) -> str | None:
-    """Return a hint for unquoted text that was read as a number or a boolean."""
-    spec = violation.spec
-    # A node ID has 40 hex digits. It looks like a number if it has no letter other than e.
-    is_id = spec is keys.MEMBER and len(text) == 40
-    is_text = is_id or spec is keys.SETTING or spec.schema.get("type") == "string"
-    quotes_would_help = is_text and is_valid(spec, text)
-    if not quotes_would_help:
-        return None
-    may_show = len(text) <= 40 and not _is_secret_under_auth(violation.path)
-    return f'put it in quotes: "{text}"' if may_show else "put it in quotes"
-
-
 def _hint_for_number(violation: Violation, text: str) -> str | None:
-    """Return a hint for a number that was read as text."""
+    """Return a hint for text that is not a plain decimal number."""
     digits = text.replace("_", "").lstrip("0")
     if re.fullmatch("[0-9]{1,9}", digits):
-        extras = "leading zeros or underscores" if violation.span.unquoted else "quotes"
-        return f"use {digits}, without {extras}" if is_valid(violation.spec, int(digits)) else None
-    if violation.path[-1] == "port" and re.fullmatch("[0-9:-]*", text):
+        hint = f"use {digits}, without leading zeros or underscores"
+        return hint if is_valid(violation.spec, digits) else None
+    if violation.path[-1] == "port" and re.fullmatch("[0-9]+[:-][0-9:-]+", text):
         return "use the short form for a range of ports, as in 10.0.0.1:7001-7006"
     if text.lower().startswith(("0x", "0o", "0b")):
         return "use a decimal number, as in 6379"

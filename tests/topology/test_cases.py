@@ -107,6 +107,12 @@ def test_a_file_has_exactly_these_problems(text: str, expected: str) -> None:
         ("- {host: [a, b], port: 1}", ["a:1", "b:1"]),
         ("- {host: 'a:1'}", ["a:1"]),
         ("- {address: 'a:1', az: z}", ["{host: a, port: 1, zone: z}"]),
+        ("- {ip: a, port: '1', az: 1.10, weight: '2'}", ['{host: a, port: 1, zone: "1.10", weight: 2}']),
+        ("- {ip: a, port: 1, slave: 'no'}", ["{host: a, port: 1, role: primary}"]),
+        (
+            "- {ip: a, port: 1, announce: {host: n, port: 2}}",
+            ["{host: a, port: 1, announce: {host: n, port: 2}}"],
+        ),
         ("- {ansible_host: '::1', port: 1}", ['"[::1]:1"']),
         # Entries that are ambiguous or may contain a password.
         ("\n - a:1\n", None),

@@ -110,7 +110,7 @@ _SLOTS = Slots.parse("0-100,200")
         ("slots", [_SLOTS, None], ["{host: h, port: 1, slots: [0-100, 200]}", "h:2"]),
         ("slots", [_SLOTS, None], ["host: h\n    port: 1\n    slots: 0-100,200", "h:2"]),
         ("slots", [NO_SLOTS, None], ["{host: h, port: 1, slots: none}", "h:2"]),
-        ("slots", [NO_SLOTS, None], ["{host: h, port: 1, slots: [none]}", "h:2"]),
+        ("slots", [NO_SLOTS, None], ["{host: h, port: 1, slots: [None]}", "h:2"]),
         ("name", ["h:1", "h:2"], ['{name: "h:1", host: h, port: 1}', "h:2"]),
         ("role", ["primary", "replica", "primary"], ["h:1", "{host: h, port: 2, role: replica}", "h:3"]),
         ("port", [1, 2, 3], ["&a {host: h, port: 1}", "{<<: *a, port: 2}", "{port: 3, <<: [{zone: z}, *a]}"]),
@@ -122,10 +122,66 @@ def test_keys_of_nodes_are_read(key: str, expected: list[object], entries: list[
 
 
 @pytest.mark.parametrize(
-    "zone", ["2024-01-01", "12:30", "007", "y", "n", "1_000", "0o7", "=", "a b", "!!str 7"]
+    "zone", ["2024-01-01", "12:30", "007", "y", "n", "1_000", "0o7", "=", "a b", "!!str 7", "+1", ".inf"]
 )
-def test_text_without_quotes_is_text_where_versions_of_yaml_disagree(zone: str) -> None:
+def test_a_zone_is_any_text(zone: str) -> None:
     assert nodes(f"{{host: h, port: 1, zone: {zone}}}").nodes[0].zone == zone.removeprefix("!!str ")
+
+
+@pytest.mark.parametrize("text", ["1", "0123", "1.10", "1e3", "no", "True", "Master", "1" * 40])
+def test_text_stays_as_it_was_typed(text: str) -> None:
+    topology = nodes(
+        f"{{name: {text}, host: h, port: 1, zone: {text}}}",
+        f"{{host: h, port: 2, replica_of: {text}}}",
+        f"{{host: h, port: 3, shard: {text}}}",
+        more=f"name: {text}\nplan: {{hub: {text}}}\nauth: {{username: {text}, password: {text}}}\n",
+    )
+    first, second, third = topology.nodes
+    assert {topology.name, topology.hub, first.name, first.zone, second.replica_of, third.shard} == {text}
+    assert first.auth == Auth(text, password=Secret(text))
+
+
+@pytest.mark.parametrize(
+    ("usual", "other"),
+    [
+        ("version: 1", 'version: "1"'),
+        ("port: 6379", "port: '6379'"),
+        ("port: 6379", "port: !!str 6379"),
+        ("replicas: 1", 'replicas: "1"'),
+        ("weight: 2", 'weight: "2.0"'),
+        ("boost: false", 'boost: "False"'),
+        ("verify: false", 'verify: "no"'),
+        ("role: primary", "role: Primary"),
+        ("role: primary", "role: MASTER"),
+        ("replica_of:", "role: slave, replica_of:"),
+        ("slots: auto", "slots: Auto"),
+        ("strategy: star", "strategy: STAR"),
+        ('min_version: "1.3"', "min_version: 1.3"),
+    ],
+)
+def test_another_spelling_of_a_number_a_switch_or_a_choice_means_the_same(usual: str, other: str) -> None:
+    assert usual in FULL
+    assert load(FULL.replace(usual, other), "t.yaml") == load(FULL, "t.yaml")
+
+
+def test_each_key_reads_an_alias_in_its_own_way() -> None:
+    topology = nodes("{host: h, port: &n 7001, zone: *n, name: &s off}", more="plan: {boost: *s}\n")
+    (node,) = topology.nodes
+    assert (node.port, node.zone, node.name, topology.boost) == (7001, "7001", "off", False)
+
+
+def test_a_node_id_may_look_like_a_number() -> None:
+    ids = ["1" * 40, "1" * 37 + "e12"]
+    topology = nodes("h:1", more=f"retire: [{ids[0]}, {{id: {ids[1]}}}]\n")
+    assert [member.id for member in topology.retire] == ids
+
+
+@pytest.mark.parametrize(
+    ("text", "value"),
+    [("On", "yes"), ("'on'", "on"), ("+5", "5"), ("'1.10'", "1.10"), ("0700", "0700"), ("1e999", "1e999")],
+)
+def test_a_setting_is_a_switch_or_a_number_only_without_quotes(text: str, value: str) -> None:
+    assert nodes("h:1", more=f"servers: {{config: {{a: {text}}}}}\n").servers.config == (("a", value),)
 
 
 def test_names_and_addresses_in_any_spelling_say_who_is_a_primary() -> None:
@@ -147,7 +203,7 @@ def test_servers_behind_one_forwarding_address_differ_by_what_they_announce() ->
 
 @pytest.mark.parametrize(
     ("text", "tls"),
-    [("true", Tls()), ("yes", Tls()), ("false", None), ("{}", Tls()), ("{verify: no}", Tls(verify=False))],
+    [("true", Tls()), ("'yes'", Tls()), ("false", None), ("{}", Tls()), ("{verify: no}", Tls(verify=False))],
 )
 def test_tls_is_a_switch_or_a_mapping(text: str, tls: Tls | None) -> None:
     assert nodes("h:1", more=f"tls: {text}\n").tls == tls
