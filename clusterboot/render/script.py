@@ -49,6 +49,15 @@ fresh() { # NODE: it must answer, know no other nodes, and own no slots
     esac
 }
 
+allows() { # NODE COMMAND...: whether the node knows the command, and the user may run it
+    answer=$("$@") || give_up "$(name "$1") replied to $2 ${3:-} with: ${answer:-no answer}"
+    case "$answer" in NOPERM* | "ERR "[Uu]"nknown "*command*) return 1 ;; esac
+}
+
+needs() { # NODE COMMAND...: the node must allow the command
+    allows "$@" || give_up "$(name "$1") does not allow $2 ${3:-}: $answer"
+}
+
 sees() { # NODE: how many nodes it sees as connected and healthy, including itself
     "$1" CLUSTER NODES 2>/dev/null |
         awk '$8 == "connected" && $3 !~ /handshake|noaddr|fail/ { n++ } END { print n + 0 }'
@@ -75,13 +84,41 @@ _RESOLVE_FUNCTION = r"""resolve() { # HOST: its IP address, because CLUSTER MEET
     printf '%s\n' "$address"
 }"""
 
-_REPLICAS_FUNCTION = r"""replicas() { # NODE: how many replicas it knows of
+_SLOTS_FUNCTION = r"""add_slots() { # NODE FIRST LAST...: ADDSLOTSRANGE needs 7.0
+    node=$1
+    shift
+    if allows "$node" CLUSTER ADDSLOTSRANGE x x; then
+        must "$node" CLUSTER ADDSLOTSRANGE "$@"
+    else
+        while [ $# -gt 0 ]; do
+            must "$node" CLUSTER ADDSLOTS $(seq "$1" "$2")
+            shift 2
+        done
+    fi
+}"""
+
+_REPLICAS_FUNCTIONS = r"""node_id() { # NODE: its ID, without CLUSTER MYID, which needs another ACL rule
+    "$1" CLUSTER NODES | awk '$3 ~ /myself/ { print $1 }'
+}
+
+replicas() { # NODE: how many replicas it knows of
     "$1" CLUSTER NODES 2>/dev/null | awk '$3 ~ /slave/ { n++ } END { print n + 0 }'
 }"""
 
+# For each kind of step, the lines that test a node's permissions. Every server rejects an "x".
+_PERMISSION_TESTS = {
+    "epoch": ('needs "$node" CLUSTER SET-CONFIG-EPOCH x',),
+    "slots": (
+        'allows "$node" CLUSTER ADDSLOTSRANGE x x || allows "$node" CLUSTER ADDSLOTS x ||',
+        '    give_up "$(name "$node") allows neither CLUSTER ADDSLOTSRANGE nor ADDSLOTS"',
+    ),
+    "meet": ('needs "$node" CLUSTER MEET x 0',),
+    "replicate": ('needs "$node" CLUSTER REPLICATE x', 'needs "$node" INFO replication'),
+}
+
 _HEADINGS = {
     "epoch": "Each node gets a different config epoch, so that there are no collisions to resolve later.",
-    "slots": "Assign the slots with ADDSLOTS, because ADDSLOTSRANGE needs 7.0.",
+    "slots": "Assign the slots.",
     "meet": "Join the nodes. N nodes need only N - 1 MEETs, each sent in one direction.",
     "replicate": "Attach the replicas to their primaries, by node ID.",
 }
@@ -119,10 +156,11 @@ set -eu"""
     yield _COMMON_FUNCTIONS.replace("TIMEOUT:-TIMEOUT", f"TIMEOUT:-{default_timeout}")
     if not all(is_ip_address(step.host) for step in plan.meets):
         yield _RESOLVE_FUNCTION
+    if has_slots:
+        yield _SLOTS_FUNCTION
     if replicas:
-        yield _REPLICAS_FUNCTION
-    comment = "# Change nothing until every node has answered and is fresh."
-    yield "\n".join((comment, _for_each_node(all_nodes, '    fresh "$node"')))
+        yield _REPLICAS_FUNCTIONS
+    yield "\n".join(_checks(plan, function_by_node))
     for kind, heading in _HEADINGS.items():
         commands = [_step_command(step, function_by_node) for step in plan.steps if step.kind == kind]
         if not commands:
@@ -134,6 +172,16 @@ set -eu"""
         yield _wait_until_ready(all_nodes, replicas)
     outcome = f"{cluster_size}: Ready" if has_slots else f"{cluster_size}: a full mesh"
     yield f"echo {quote(outcome)}"
+
+
+def _checks(plan: Plan, function_by_node: dict[str, str]) -> Iterator[str]:
+    yield "# Change nothing until every node has answered, is fresh, and allows the commands for its steps."
+    body = '    fresh "$node"\n    needs "$node" CLUSTER NODES'
+    yield _for_each_node(list(function_by_node.values()), body)
+    for kind, lines in _PERMISSION_TESTS.items():
+        nodes = dict.fromkeys(function_by_node[step.node] for step in plan.steps if step.kind == kind)
+        if nodes:
+            yield _for_each_node(list(nodes), "\n".join(f"    {line}" for line in lines))
 
 
 def _name_function(function_by_node: dict[str, str]) -> str:
@@ -174,10 +222,8 @@ def _step_command(step: Step, function_by_node: dict[str, str]) -> str:
         case SetEpoch():
             return f"must {node} CLUSTER SET-CONFIG-EPOCH {step.epoch:d}"
         case AddSlots():
-            ranges = [
-                f"{low:d}" if low == high else f"$(seq {low:d} {high:d})" for low, high in step.slots.ranges
-            ]
-            return f"must {node} CLUSTER ADDSLOTS {' '.join(ranges)}"
+            ranges = [f"{low:d} {high:d}" for low, high in step.slots.ranges]
+            return f"add_slots {node} {' '.join(ranges)}"
         case Meet():
             bus = "" if step.bus_port is None else f" {step.bus_port:d}"
             if is_ip_address(step.host):
@@ -187,7 +233,7 @@ def _step_command(step: Step, function_by_node: dict[str, str]) -> str:
             resolve = f"ip=$(resolve {quote(step.host)})"
             return f'{resolve}\nmust {node} CLUSTER MEET "$ip" {step.port:d}{bus}'
         case Replicate():
-            return f'must {node} CLUSTER REPLICATE "$({function_by_node[step.primary]} CLUSTER MYID)"'
+            return f'must {node} CLUSTER REPLICATE "$(node_id {function_by_node[step.primary]})"'
         case _:
             raise AssertionError(f"fresh nodes need no {step.kind}")
 

@@ -17,6 +17,8 @@ from clusterboot.topology import Announce, Auth, Node, Secret, Tls, Topology
 from tests.harness.ready import why_not_ready
 from tests.harness.servers import Servers
 from tests.render.paper import golden, local, named
+from tests.servers.acl_users import SECRET, allow, documented
+from tests.servers.pool import Nodes
 
 QUICK = {"node_timeout": 1000, "extra": ("--repl-diskless-sync-delay", "0")}
 SHELLS = [shell for shell in ("sh", "dash", "bash") if shutil.which(shell)]
@@ -77,6 +79,24 @@ class TestOnServers:
         assert why_not_ready(nodes.addresses) is None
         assert sum(words[1] == "MEET" for index in range(6) for words in nodes.changing(index)) == 5
 
+    @pytest.mark.about("forming")
+    def test_the_minimal_user_is_enough_and_a_missing_rule_changes_nothing(
+        self, servers: Callable[..., Servers], server_kind: str, tmp_path: Path
+    ) -> None:
+        two = Nodes(servers(server_kind, 2, **QUICK), 2, tmp_path)
+        auth = Auth("ops", password_env="OPS")
+        members = tuple(node._replace(auth=auth) for node in topology_of(two.servers).nodes)
+        text = made(Topology(members, replicas=1))
+        needed = [rule for rule in documented(server_kind) if "config|" not in rule]
+        for missing in needed:
+            allow(two, needed, without=missing)
+            outcome = run(text, env={"OPS": SECRET})
+            assert (outcome.returncode, two.changes()) == (1, {}), outcome
+            assert missing.rpartition("|")[2].lstrip("+").upper() in outcome.stderr
+        allow(two, needed)
+        outcome = run(text, env={"OPS": SECRET})
+        assert (outcome.returncode, outcome.stderr, two.why_not_ready()) == (0, "", None)
+
     @pytest.mark.parametrize("source", ["odd-env", "file"])
     def test_passwords_come_from_outside_of_the_script(
         self, servers: Callable[..., Servers], any_server: str, source: str, tmp_path: Path
@@ -106,6 +126,7 @@ FRESH = "cluster_slots_assigned:0 cluster_known_nodes:1 "
         ("cluster_slots_assigned:1 cluster_known_nodes:1 ", "", "a already owns slots"),
         ("NOAUTH no.", "", "a replied to CLUSTER INFO with: NOAUTH no."),
         ("", "", "a replied to CLUSTER INFO with: no answer"),
+        (FRESH, "ERR unknown subcommand", "a does not allow CLUSTER NODES: ERR unknown subcommand"),
         (FRESH, "ERR used", "a replied to CLUSTER SET-CONFIG-EPOCH with: ERR used"),
         (FRESH, "OK", "timed out: a sees 0 of 2 nodes; can the nodes reach each other's bus ports?"),
     ],
