@@ -159,7 +159,8 @@ class UpResult(NamedTuple):
 
     In a dry run, `planned_moves` is what would move, and `open_slots` counts the open slots that would be
     finished first. With `mesh_only`, a dry run sets `joined` to the number of nodes that are already members.
-    Any other dry run has a `forecast`. Only a dry run has `planned_settings`.
+    Any other dry run has a `forecast`. Only a dry run has `planned_settings`, and sets `more_meets` if the
+    run may send MEETs that are not in the plan.
     """
 
     topology: Topology
@@ -185,6 +186,7 @@ class UpResult(NamedTuple):
     given_up: tuple[Problem, ...] = ()
     stops: StopReport = StopReport()
     planned_settings: PlannedSettings = PlannedSettings()
+    more_meets: bool = False
 
     @property
     def changed(self) -> bool:

@@ -9,7 +9,7 @@ from clusterboot.base.command_lines import DOWN, UP
 from clusterboot.base.wording import count_of, inflect, join_words
 from clusterboot.core import results
 from clusterboot.core.diagnosis.verdict import served_suffix
-from clusterboot.core.plan.steps import AddSlots, MoveSlots, Restart
+from clusterboot.core.plan.steps import AddSlots, Failover, MoveSlots, Restart
 from clusterboot.errors import Kind
 from clusterboot.render import forecast, plan_text, problems, tables, words
 from clusterboot.render.grouping import group_problems
@@ -57,6 +57,10 @@ def up(page: Page, result: results.UpResult, *, verbose: bool = False, connect: 
     page.has_headline = True
     if result.dry_run:
         _add_dry_run(page, result)
+        if result.more_meets:
+            page.line(
+                ("  the run may send extra MEETs, so that all nodes find each other sooner", DIM), hang=4
+            )
         _add_planned_settings(page, result.planned_settings)
         for name, stop_command in result.stops.due.items():
             page.line(f"  stop {sanitize(name, MAX_MESSAGE)} with:")
@@ -316,6 +320,8 @@ def roll(page: Page, result: results.RollResult, commands: Mapping[str, str]) ->
             page.line(f"  {position:>2}. {sanitize(description, MAX_MESSAGE)}", hang=6)
             if isinstance(step, Restart):
                 page.line((f"      {sanitize(commands[step.node], MAX_MESSAGE)}", DIM), hang=8)
+        if any(isinstance(step, Failover) for step in result.steps):
+            page.line(("  the run chooses successors as it goes, so its failovers may differ", DIM), hang=4)
     else:
         page.start_details()
         if len(result.nodes) <= tables.MAX_NODES:

@@ -28,6 +28,7 @@ from clusterboot.core.observe.look import look_at
 from clusterboot.core.observe.survey import SMALL_CLUSTER
 from clusterboot.core.plan.contents import balance_totals
 from clusterboot.core.plan.open_slots import half_moved_slots
+from clusterboot.core.plan.steps import Detach
 from clusterboot.core.results import BoostReport, NodeRow, UpResult
 from clusterboot.core.safety.absent_nodes import with_status_first_hint
 from clusterboot.core.up.form import boost_skip_reason
@@ -73,6 +74,8 @@ def preview(run: Run, goal: Goal) -> UpResult:
     if run.mesh_only:
         already_members = [node for node in nodes if node.name in forecast.before]
         joined_count = len(already_members)
+    rejoins = any(isinstance(step, Detach) and not step.stays_member for step in forecast.steps)
+    has_missing_links = rejoins or not verdict.mesh
     return result._replace(
         topology=result.topology._replace(nodes=nodes),
         target=goal.target._replace(places=places),
@@ -83,6 +86,7 @@ def preview(run: Run, goal: Goal) -> UpResult:
         forecast=None if run.mesh_only else forecast,
         joined=joined_count,
         planned_settings=planned_settings(run, goal, forecast),
+        more_meets=run.topology.extra_meets and has_missing_links and not goal.views.fresh,
     )
 
 

@@ -1,4 +1,4 @@
-"""The dry run names every setting that the real run changes temporarily."""
+"""The dry run names what the real run does beyond its steps: temporary settings, and extra MEETs."""
 
 from __future__ import annotations
 
@@ -45,6 +45,22 @@ def test_forming_and_adding_a_replica_change_exactly_what_the_dry_run_says(nodes
     settings, without_boost = announced(four, file)
     assert "replica-serve-stale-data" in settings
     assert (settings, without_boost) == (changed(four, file), set())
+
+
+@pytest.mark.about("clusterboot")
+def test_extra_meets_are_announced_only_if_nodes_join_a_live_cluster(nodes: Take) -> None:
+    four = nodes(4)
+
+    def announces(*flags: str, **keys: object) -> bool:
+        return "extra MEETs" in four.up(four.file(**keys), "--dry-run", *flags).out
+
+    assert not announces()
+    four.up(four.file(nodes=four.addresses[:3]))
+    assert not announces(nodes=four.addresses[:3])
+    assert not announces("--rebalance", nodes=four.entries(3, weight=[2, 1, 1]))
+    assert announces("--rebalance")
+    assert announces(nodes=four.entries(replica_of=[None, None, None, "a"]))
+    assert not announces("--rebalance", plan={"extra_meets": False})
 
 
 @pytest.mark.parametrize("flags", [(), ("--no-boost",)])
