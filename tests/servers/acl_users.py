@@ -27,6 +27,13 @@ def for_rebalance(kind: str) -> list[str]:
     return [*documented(kind), *f"{every}{optional}".split()]
 
 
+def read_only(kind: str) -> list[str]:
+    """The documented rules for dry runs."""
+    [rules] = re.findall(r"^ACL SETUSER review on >PASSWORD -@all (.+)$", ACL_PAGE, re.MULTILINE)
+    [too_new] = re.findall(r"On Redis 6,\somit `(.+?)`", ACL_PAGE)
+    return [rule for rule in rules.split() if (kind, rule) != ("redis62", too_new)]
+
+
 def allow(nodes: Nodes, rules: Sequence[str], *, without: str = "") -> None:
     allowed = [rule for rule in rules if rule != without]
     for index in range(nodes.count):

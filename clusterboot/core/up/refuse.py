@@ -15,7 +15,7 @@ from clusterboot.core.nodes.leftover_settings import borrowed_setting_warnings
 from clusterboot.core.observe.fit_nodes import unfit_node_problems
 from clusterboot.core.plan.steps import Failover, MoveSlots
 from clusterboot.core.up.run import Run
-from clusterboot.errors import Exit, NodeFailed, Problem, Refused, raise_problems
+from clusterboot.errors import NodeFailed, Problem, Refused, raise_problems
 from clusterboot.wire.permissions import missing_permissions
 
 
@@ -41,35 +41,13 @@ async def check_before_changes(run: Run, goal: Goal) -> None:
     commands = [(step.node, command_for(step, views)) for step in steps if not isinstance(step, MoveSlots)]
     lacking = await missing_permissions(run.fleet, commands, run.rebalance.permission_probes(goal))
     lacking += await run.rebalance.missing_stop_permissions(goal)
-    has_moves = any(isinstance(step, MoveSlots) for step in steps)
-    if run.dry_run and not has_moves:
-        # In a dry run, missing permissions are only warnings, so that a read-only user still gets the plan.
-        # A plan with moves is the exception, because even a dry run has to measure the moves.
-        run.warn(_one_warning_per_user(lacking))
-    else:
-        problems += lacking
+    problems += run.excuse(lacking)
     raise_problems(problems)
     run.warn(count_failure_warnings)
     lost_key_warnings = unserved_warnings(views, lost)
     unfixed_warnings = list(run.rebalance.unfixed(lost_key_warnings))
     await warn_of_other_run(run, unfixed_warnings)
     run.warn(unfixed_warnings)
-
-
-def _one_warning_per_user(lacking: Iterable[Problem]) -> list[Problem]:
-    """Return missing permissions as warnings. One per user is enough, because its hint covers all nodes.
-
-    Each user's first problem is kept. The result is ordered by where each user's last problem appeared.
-    """
-    # The permission problems of one user all have the same advice, so group the problems by their advice.
-    first_by_advice: dict[str, Problem] = {}
-    last_position = {}
-    for position, problem in enumerate(lacking):
-        first_by_advice.setdefault(problem.advice, problem)
-        last_position[problem.advice] = position
-    kept = sorted(first_by_advice.values(), key=lambda problem: last_position[problem.advice])
-    # A warning is a problem with `Exit.DONE`.
-    return [problem._replace(exit=Exit.DONE) for problem in kept]
 
 
 async def check_other_run(run: Run, goal: Goal) -> None:

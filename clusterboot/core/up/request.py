@@ -51,6 +51,7 @@ class UpRequest:
     `lock`: the cluster's lock, if the caller has already acquired it.
     `served`: the slots that had an owner when the caller looked. If such a slot has lost its owner, the run
         fails instead of assigning the slot.
+    `needs_permissions`: even a dry run fails if an ACL rule is missing, because a real run will follow.
     """
 
     topology: Topology
@@ -71,3 +72,4 @@ class UpRequest:
     lock: Lock | None = None
     stop: StopCommand | None = None
     served: Slots = NO_SLOTS
+    needs_permissions: bool = False

@@ -12,6 +12,7 @@ from typing import Any, NamedTuple, cast
 from clusterboot.base.slots import slot_of_bytes
 from clusterboot.core.keys.differences import MISSING, Words
 from clusterboot.core.nodes.views import View, Views
+from clusterboot.core.permissions import Excuse, excuse_nothing
 from clusterboot.data.router import Form, Router
 from clusterboot.data.shards import slot_owners
 from clusterboot.data.sources.batches import Batch
@@ -56,12 +57,12 @@ class Side(NamedTuple):
         """Whether this is a cluster, and not a standalone server."""
         return isinstance(self.keys, ClusterSource)
 
-    async def refuse_unreadable(self, *more: Command) -> None:
+    async def refuse_unreadable(self, *more: Command, excuse: Excuse = excuse_nothing) -> None:
         """Raise NodeFailed unless the user has permission to read values and to run the `more` commands."""
         commands = (*_READ_PROBES, *more)
         needed = [(view.name, command) for view in self.owners for command in commands]
         with self.session.rewording_errors():
-            raise_problems(await missing_permissions(self.session.fleet, needed))
+            raise_problems(excuse(await missing_permissions(self.session.fleet, needed)))
 
 
 async def look_at_side(session: LiveSession) -> Side:

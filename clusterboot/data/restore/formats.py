@@ -28,8 +28,8 @@ from clusterboot.data.sources.rdb_files import RdbFile
 from clusterboot.data.sources.rdb_server import VERSION_CHECK, Loader
 from clusterboot.errors import Problem, UsageError, refusal
 from clusterboot.local.binary import Binary
-from clusterboot.wire.ask import Asker, as_text
-from clusterboot.wire.replies import raise_errors
+from clusterboot.wire.ask import Asker, as_text, ask_or_raise
+from clusterboot.wire.replies import Rejected, parse_config, raise_errors
 
 # A probe: a dump in the format of Redis 7.4, with a type that does not exist. RESTORE always rejects it, and
 # the error shows whether the server objects to the format or only to the type.
@@ -95,6 +95,9 @@ async def _is_strict(fleet: Asker, owner: View) -> bool:
     keys = (f"clusterboot-probe-{number}" for number in count())
     key = next(key for key in keys if slot_of(key) in owner.me.slots)
     [reply] = await fleet.ask(owner.name, ("RESTORE", key, "0", _FOREIGN_DUMP))
+    if isinstance(reply, Rejected) and reply.denied:  # a dry run may have a read-only user
+        replies = await ask_or_raise(fleet, owner.name, ("CONFIG", "GET", VERSION_CHECK))
+        return parse_config(*replies).get(VERSION_CHECK) != "relaxed"
     raise_errors(owner.name, reply, ignore=_FORMAT_OR_TYPE_ERROR)
     return _FORMAT_ERROR in as_text(reply)
 

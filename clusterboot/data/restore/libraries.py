@@ -10,6 +10,7 @@ from clusterboot.base.command_lines import call_line
 from clusterboot.base.wording import join_words
 from clusterboot.core.keys.functions import Libraries, Library, read_libraries, taken_functions
 from clusterboot.core.nodes.views import View, Views
+from clusterboot.core.permissions import Excuse, excuse_nothing
 from clusterboot.data.lasting_connection import LastingConnection
 from clusterboot.data.results import OnExisting
 from clusterboot.data.session import Session
@@ -40,13 +41,18 @@ def conflicting_library(name: str, library: Library, present: Libraries) -> str 
 
 
 async def plan_libraries(
-    session: Session, views: Views, incoming: Libraries, policy: OnExisting | None
+    session: Session,
+    views: Views,
+    incoming: Libraries,
+    policy: OnExisting | None,
+    excuse: Excuse = excuse_nothing,
 ) -> dict[str, list[Command]]:
     """Return the FUNCTION LOAD commands for each primary. `policy` applies to libraries that differ."""
     if not incoming:
         return {}
     needed = [(view.name, ("FUNCTION", verb)) for view in views.primaries for verb in ("LIST", "LOAD")]
-    raise_problems(await missing_permissions(session.fleet, needed))
+    lacking = await missing_permissions(session.fleet, needed)
+    raise_problems(excuse(lacking))
     commands: dict[str, list[Command]] = {}
     # A conflict is a pair of library names: the incoming library, and the library that is in its way.
     nodes_by_conflict: dict[tuple[str, str], list[str]] = {}
@@ -62,7 +68,8 @@ async def plan_libraries(
                 continue
             nodes_by_library[name].append(view.name)
             if present.get(name) != library:
-                await _try_loading(session, view, name, library)
+                if not lacking:  # a dry run may have a read-only user
+                    await _try_loading(session, view, name, library)
                 commands.setdefault(view.name, []).append(("FUNCTION", "LOAD", "REPLACE", library.script))
     if policy != "keep":
         refusals = []

@@ -19,11 +19,12 @@ from clusterboot.core.keys.modules import module_refusals
 from clusterboot.core.keys.node_keys import count_keys, select_rejection
 from clusterboot.core.nodes.versions import MoveMethod, move_version_refusal, non_atomic_reason
 from clusterboot.core.nodes.views import View, Views
+from clusterboot.core.permissions import Excuse, excuse_nothing
 from clusterboot.core.plan.contents import SlotUsage
 from clusterboot.core.plan.steps import MoveSlots, Replicate
 from clusterboot.core.results import PlannedMove
 from clusterboot.core.safety.preflight import databases_needed, describe_databases, missing_databases
-from clusterboot.errors import NodeFailed, Problem, error_from, node_problem, refusal
+from clusterboot.errors import Exit, NodeFailed, Problem, error_from, node_problem, refusal
 from clusterboot.resize.moves.disabled_commands import disabled_del_refusals, nodes_lacking
 from clusterboot.resize.moves.risks import read_risk, risk_warning
 from clusterboot.resize.moves.target_memory import memory_refusals
@@ -84,6 +85,7 @@ async def measure_moves(
     views: Views,
     contents: SlotUsage | None = None,
     attaching: Sequence[Replicate] = (),
+    excuse: Excuse = excuse_nothing,
 ) -> tuple[PlannedMove, ...]:
     """Return what each step would move, and how.
 
@@ -111,8 +113,9 @@ async def measure_moves(
             problems.append(problem)
         probes += _probes_for(source, target, method)
     denied: list[Problem] = []  # missing permissions, which the `except` block needs separately
+    moves: list[PlannedMove] = []
     try:
-        denied += await missing_permissions(fleet, probes)
+        denied += excuse(await missing_permissions(fleet, probes))
         for source, target in atomic_pairs:
             login_problem = await job_login_problem(fleet, source, target)
             if login_problem:
@@ -140,7 +143,7 @@ async def measure_moves(
         refusals_by_step = await asyncio.gather(*checks)
         for refusals in refusals_by_step:
             problems += refusals
-        problems += await function_copy_problems(fleet, pairs)
+        problems += excuse(await function_copy_problems(fleet, pairs))
         node_timeout = min(view.node_timeout for view in views.values())
         key_bytes: dict[int, float] = {}
         copying_sources = [move.step.node for move in moves if move.method == "copy"]
@@ -151,6 +154,9 @@ async def measure_moves(
             key_bytes |= sizes.key_bytes
             problems += sizes.refusals
     except NodeFailed as failed:
+        if moves and not (problems or denied or excuse(failed.problems)):
+            # A dry run's user may not read keys or functions. The moves are known, but not fully checked.
+            return tuple(move._replace(warning=_unchecked_warning(failed.problems[0])) for move in moves)
         # Also report what the earlier checks found. If they found missing permissions, drop the permission
         # errors of the failed check, so that a missing permission is reported only once.
         failures = failed.problems
@@ -162,6 +168,12 @@ async def measure_moves(
     # `key_bytes` is indexed by slot, so all moves can share it.
     moves = [move._replace(key_bytes=key_bytes) for move in moves]
     return tuple([await _avoid_known_bugs(fleet, move, views) for move in moves])
+
+
+def _unchecked_warning(denied: Problem) -> Problem:
+    hint = "some checks were skipped, so the real run may refuse these slot moves. To include them, run this "
+    hint += "as an administrator on each node:"
+    return denied.with_hint(hint, extra_lines=denied.extra_lines)._replace(exit=Exit.DONE)
 
 
 async def _avoid_known_bugs(fleet: Asker, move: PlannedMove, views: Views) -> PlannedMove:

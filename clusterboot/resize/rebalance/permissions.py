@@ -7,15 +7,15 @@ state a server is in, it either rejects the probe or runs it without changing an
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from itertools import chain
 
-from clusterboot.core.goal.examine import Goal
 from clusterboot.core.goal.stages import balances_by_contents
 from clusterboot.core.nodes.borrowed import has_cpu_stats
 from clusterboot.core.nodes.versions import non_atomic_reason
+from clusterboot.core.nodes.views import Views
 from clusterboot.core.plan.open_slots import needs_settling
-from clusterboot.core.plan.steps import Detach, Failover, MoveSlots, Replicate
+from clusterboot.core.plan.steps import Detach, Failover, MoveSlots, Replicate, Step, TakeOver
 from clusterboot.core.up.run import Run
 from clusterboot.wire.node_commands import acl_probes
 from clusterboot.wire.replies import Command
@@ -60,10 +60,10 @@ _COPY_KEYS = acl_probes(
 )
 
 
-def needed_permissions(run: Run, goal: Goal, *, unserved: bool) -> Iterator[tuple[str, Command]]:
+def needed_permissions(
+    run: Run, stages: Sequence[Sequence[Step]], views: Views, *, unserved: bool
+) -> Iterator[tuple[str, Command]]:
     """Yield (node, probe) for each command needed. `unserved` means that clients cannot reach some keys."""
-    stages = goal.stages
-    views = goal.views
     steps = list(chain(*stages))
     step_types = {type(step) for step in steps}
     detaches = [step for step in steps if isinstance(step, Detach)]
@@ -84,7 +84,7 @@ def needed_permissions(run: Run, goal: Goal, *, unserved: bool) -> Iterator[tupl
     changes_roles = any(step_type in step_types for step_type in (Failover, Replicate, Detach))
     if measures_slots or changes_roles:
         common += _FAILOVER
-    if run.members.leaving.leavers or any(step.changes_id for step in detaches):
+    if run.members.leaving.leavers or TakeOver in step_types or any(step.changes_id for step in detaches):
         common += _LEAVE
     if any(not step.stays_member for step in detaches):
         common += _JOIN

@@ -221,7 +221,7 @@ class Rebalance(UpHooks):
         """Return a harmless form of each command that the run needs, to test the members' ACLs with."""
         if not self.has_work(goal):
             return ()
-        return needed_permissions(self._run, goal, unserved=bool(self._unserved))
+        return needed_permissions(self._run, goal.stages, goal.views, unserved=bool(self._unserved))
 
     async def missing_stop_permissions(self, goal: Goal) -> list[Problem]:
         """Return the missing permissions that would keep a retired server from being stopped."""
@@ -251,7 +251,7 @@ class Rebalance(UpHooks):
             views_after_detach = views.with_views(detached)
             attaching = _replicate_steps(goal.full_plan.steps)
             self.planned_moves = await measure_moves(
-                run.fleet, moves, views_after_detach, self.contents, attaching
+                run.fleet, moves, views_after_detach, self.contents, attaching, run.excuse
             )
             if run.dry_run:  # a real run copies what it can, and warns only about the rest
                 run.warn([move.warning for move in self.planned_moves if move.warning])

@@ -35,17 +35,29 @@ from clusterboot.core.observe.look import Look, look_at
 from clusterboot.core.observe.members import Members
 from clusterboot.core.plan.placement import Place, Placement
 from clusterboot.core.plan.steps import Plan, Replicate, TakeOver
+from clusterboot.core.results import Forecast
 from clusterboot.core.safety.absent_nodes import with_start_advice
 from clusterboot.core.safety.newer_replicas import newer_replica_problems
 from clusterboot.core.safety.preflight import away_node_ids
 from clusterboot.core.up.run import Run, result_so_far, warn_about_redundancy
-from clusterboot.errors import Exit, NodeFailed, Problem, Refused, refusal, usage_error, warning
+from clusterboot.errors import (
+    Exit,
+    NodeFailed,
+    Problem,
+    Refused,
+    raise_problems,
+    refusal,
+    usage_error,
+    warning,
+)
 from clusterboot.events import Note, Phase, StepDone
 from clusterboot.resize.moves.claims import send_meet
+from clusterboot.resize.rebalance.permissions import needed_permissions
 from clusterboot.resize.rebalance.role_changes import move_replicas
 from clusterboot.topology import Node, RetireEntry
 from clusterboot.wire.ask import now, poll_while, with_distance
 from clusterboot.wire.permissions import missing_permissions
+from clusterboot.wire.replies import Command
 
 # Max seconds to wait for nodes that did not answer last time.
 _AWAY_TIMEOUT_SECONDS = 1.0
@@ -99,7 +111,10 @@ class TakeoverStage:
                 problems = newer_replica_problems(self._last_look.views)
                 as_warnings = (problem._replace(exit=Exit.DONE) for problem in problems)
                 run.warn(as_warnings)
-                self._publish_forecast(steps)
+                forecast = self._publish_forecast(steps)
+                # A real run tests these only after the takeovers, which must not wait for them.
+                later = needed_permissions(run, [forecast.steps], self._members(), unserved=False)
+                await self._check_permissions(steps, later)
             return self._publish_goal(steps)
         if not self._lost_primaries():
             shown = [given if given in self._names else mask_node(given) for given in arguments]
@@ -274,15 +289,20 @@ class TakeoverStage:
                 return Refused(_alive_refusal(name, evidence, witness=witnesses[0]))
         return None
 
+    async def _check_permissions(
+        self, steps: Sequence[TakeOver], extra_probes: Iterable[tuple[str, Command]] = ()
+    ) -> None:
+        run = self._run
+        members = self._members()
+        commands = [(step.node, command_for(step, members)) for step in steps]
+        raise_problems(run.excuse(await missing_permissions(run.fleet, commands, extra_probes)))
+
     async def promote_replicas(self, planned: Sequence[TakeOver]) -> None:
         """Run the planned takeovers, wait until all members agree, and continue without the lost nodes."""
         run = self._run
         members_before = self._members()
         run.set_goal(None)  # there is no verdict on the cluster until all members agree
-        commands = [(step.node, command_for(step, members_before)) for step in planned]
-        lacking = await missing_permissions(run.fleet, commands)
-        if lacking:
-            raise NodeFailed(*lacking)
+        await self._check_permissions(planned)
         empty_replicas = self._empty_replicas()
         await run.boost.borrow(empty_replicas, elections=True)  # turns their elections off
         remaining = planned
@@ -411,7 +431,7 @@ class TakeoverStage:
                 return False
         return True
 
-    def _publish_forecast(self, steps: Sequence[TakeOver]) -> None:
+    def _publish_forecast(self, steps: Sequence[TakeOver]) -> Forecast:
         """Predict the whole run. Unlike the goal, the forecast includes retiring and unlisted members."""
         run = self._run
         listed = self._topology
@@ -443,6 +463,7 @@ class TakeoverStage:
             # Compare with the cluster as it will be after the takeovers, because a real run warns only then.
             taken_over = apply_steps(forecast.before, steps)
             warn_about_redundancy(run, topology, forecast._replace(before=taken_over), views)
+        return forecast
 
     def _places_after(self, steps: Sequence[TakeOver]) -> dict[str, Place]:
         """Return the place of each node in the topology, once `steps` have run."""

@@ -5,13 +5,15 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import suppress
 
+from clusterboot.base.causes import Cause
 from clusterboot.core.control.lock import expiry_warnings, find_other_run
 from clusterboot.core.nodes.views import Views
 from clusterboot.core.observe.fit_nodes import unfit_node_problems
 from clusterboot.core.observe.look import look_at
+from clusterboot.core.permissions import excuse_for
 from clusterboot.core.plan.steps import Failover, Restart
 from clusterboot.errors import Exit, NodeFailed, Refused, raise_problems
-from clusterboot.events import Warn
+from clusterboot.events import Warn, Warnings
 from clusterboot.resize.handover import check_users
 from clusterboot.resize.roll.emptied_primaries import unknown_migration_warnings
 from clusterboot.resize.roll.layouts import with_emptied_primary
@@ -42,18 +44,21 @@ async def refuse_other_run(request: RollRequest) -> None:
             raise Refused(other_run)
 
 
-async def check_plan(request: RollRequest, steps: Sequence[Step], views: Views, warn: Warn) -> None:
+async def check_plan(request: RollRequest, steps: Sequence[Step], views: Views, warnings: Warnings) -> None:
     """Raise an error if anything forbids `steps`. Changes nothing."""
     problems = list(restart_refusals(steps, views, required_replicas(views), request.topology.nodes))
+    lacking = []
     if request.ephemeral_disks:
         problems += ephemeral_refusals(steps)
-        problems += await forget_permissions(request.fleet, views)
+        lacking += await forget_permissions(request.fleet, views)
     else:
         problems += nodes_conf_refusals(steps, views)
     failovers = ((step.node, ("CLUSTER", "FAILOVER")) for step in steps if isinstance(step, Failover))
     # INFO is needed to tell a restarted process from the old one.
     infos = ((name, ("INFO",)) for name in views)
-    problems += await missing_permissions(request.fleet, failovers, infos)
+    lacking += await missing_permissions(request.fleet, failovers, infos)
+    excuse = excuse_for(warnings, dry_run=request.dry_run)
+    problems += excuse(lacking)
     raise_problems(problems)
     # If a replica restarts before it takes over, do not check it yet. The restart may change it.
     restarted = set()
@@ -63,15 +68,16 @@ async def check_plan(request: RollRequest, steps: Sequence[Step], views: Views, 
             restarted.add(step.node)
         elif step.node not in restarted:
             checkable_steps.append(step)
-    await check_successors(request, checkable_steps, views, warn, acted=False)
+    await check_successors(request, checkable_steps, views, warnings.add, acted=False)
     emptied = [step.node for step in steps if isinstance(step, Restart) and step.emptied]
     if emptied:
         # A dry run of emptying the first such primary raises any refusal now, before the first restart.
         topology = with_emptied_primary(request.topology, views, emptied[0])
-        await run_up(request, topology, rebalance=True, dry_run=True)
-        warn(unknown_migration_warnings(emptied, views))
+        preview = await run_up(request, topology, rebalance=True, dry_run=True)
+        warnings.add(problem for problem in preview.warnings if problem.cause is Cause.NO_PERMISSION)
+        warnings.add(unknown_migration_warnings(emptied, views))
     if steps:
-        warn(await expiry_warnings(request.fleet, views))
+        warnings.add(await expiry_warnings(request.fleet, views))
 
 
 async def check_successors(

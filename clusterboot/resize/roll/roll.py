@@ -133,7 +133,7 @@ class _Run:
         """Raise an error if anything forbids the run. Changes nothing."""
         steps = self._plan(views)
         await self._check_earlier_run(steps, views)
-        await check_plan(self.request, steps, views, self._log.warnings.add)
+        await check_plan(self.request, steps, views, self._log.warnings)
         self._log.warnings.add(endangered_aof_warnings(self._switch_back.nodes, views))
         self._result = await _save_unserved(self.request, self._result, views, dry_run=True)
 

@@ -97,6 +97,7 @@ async def run_up(
         record_added=request.record_added,
         lock=request.lock,
         served=ALL_SLOTS,  # the first look refuses a cluster that does not serve all slots
+        needs_permissions=rebalance and not request.dry_run,
     )
     hooks = Rebalance if rebalance else UpHooks
     if dry_run:

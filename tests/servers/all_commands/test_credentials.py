@@ -65,7 +65,7 @@ def test_without_info_a_cluster_forms_with_role_and_dbsize(nodes: Take) -> None:
 def test_looking_needs_fewer_rules_and_a_reset_needs_more(nodes: Take) -> None:
     two = nodes(2)
     file = two.file(auth=OPS)
-    allow(two, quoted("`status` and `--dry-run` need `…` only"))
+    allow(two, quoted("`status` and `up --dry-run` need `…` only"))
     two.up(file, "--dry-run")
     two.up(two.file("as-default.yaml"))
     two.ok(1, "SET", "a", "value")  # slot 15495
@@ -179,8 +179,9 @@ def test_a_user_without_needed_rules_gets_lines_to_paste(nodes: Take) -> None:
         file = four.file(auth=OPS, nodes=members, **keys)
         # Without these optional rules, everything has to wait for the servers' original timers.
         allow(four, ["+config|get", "+config|set"])
-        # A dry run that would form the cluster only warns.
-        next_runs = {"up": [(("--dry-run",), 5 if flags else 0)], "down": [((), 5)], "status": []}[command]
+        # A dry run only warns, but a rebalance cannot be planned without counting keys.
+        dry_run = ((), 5) if flags else (("--dry-run",), 0)
+        next_runs = {"up": [dry_run], "down": [((), 5)], "status": []}[command]
         for extra_flags, status in (((), 5), *next_runs):
             outcome = clusterboot(command, file, *flags, *extra_flags)
             assert outcome.exit == status, outcome

@@ -287,10 +287,11 @@ def test_a_dry_run_notices_each_missing_acl_rule(cluster, monkeypatch, side):
     for rule in (rule for rule in rules if rule not in optional):
         log_in(getattr(move, side), [other for other in rules if other != rule])
         outcome = move.run("--dry-run", exit=None)
+        # A rule that only the real run needs gets a warning.
+        reported = outcome.json()["errors" if outcome.exit else "warnings"]
+        named = " ".join(problem["hint"] or "" for problem in reported).replace('"', "").split()
         # Without UNPAUSE, which has no harmless probe, the pause runs out.
-        assert (
-            outcome.exit in (3, 5) and rule in outcome.json()["errors"][0]["hint"].replace('"', "").split()
-        ) or rule == "+client|unpause", (rule, outcome)
+        assert rule in named or rule == "+client|unpause", (rule, outcome)
 
 
 def test_it_works_with_a_password_and_a_round_trip_of_5_ms(cluster, monkeypatch):
