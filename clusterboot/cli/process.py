@@ -13,7 +13,7 @@ import signal
 import sys
 from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
-from typing import Any, NoReturn, TextIO, TypeVar
+from typing import Any, TextIO, TypeVar
 
 from clusterboot.base.background import call_with_timeout
 from clusterboot.base.signals import STOP_SIGNALS
@@ -29,7 +29,7 @@ _MIN_CHUNK_SECONDS = 1.0
 # `set_output_timeout` sets the next two variables. While `_seconds_left` is None, writes have no time limit.
 _seconds_left: Callable[[], float] | None = None
 _lift_timeout_for_result = False
-# The signals that `_interrupt` handled.
+# The terminating signals that have arrived, inside or outside an event loop.
 _caught_signals: list[int] = []
 
 
@@ -191,21 +191,21 @@ def catch_signals() -> None:
         signal.signal(signum, _interrupt)
 
 
-def _interrupt(signum: int, _: object) -> NoReturn:
+def _interrupt(signum: int, _: object) -> None:
     _caught_signals.append(signum)
-    # Ignore all further signals, so that holding down Ctrl-C does not cut the cleanup short.
-    for other in stop_signals():
-        signal.signal(other, signal.SIG_IGN)
-    raise interrupted_error(signum)
+    check_interrupted()
 
 
 def check_interrupted() -> None:
-    """Raise Interrupted again if a signal was caught earlier.
+    """Raise Interrupted if a signal was caught, even if that was raised before.
 
     The first Interrupted is lost if the signal arrives while a finalizer runs, because Python swallows
     exceptions in finalizers (sys.unraisablehook).
     """
     if _caught_signals:
+        # Ignore all further signals, so that holding down Ctrl-C does not cut the cleanup short.
+        for signum in stop_signals():
+            signal.signal(signum, signal.SIG_IGN)
         raise interrupted_error(_caught_signals[0])
 
 
@@ -215,60 +215,76 @@ def run_async(main: Coroutine[Any, Any, T]) -> T:
     Raises Interrupted after a signal, once the cleanup is done. A second signal has no effect.
     """
     # A signal may keep `main` from starting. Close it then, or Python warns that it was never awaited.
-    with closing(main), _collecting_signals() as signals:
+    with closing(main), _collecting_signals(), _wakeup_pipe() as wakeup_fd:
         check_interrupted()
-        return _run_until_signal(main, signals)
+        result = _run_until_signal(main, wakeup_fd)
+    check_interrupted()  # a signal may have come too late to cancel `main`
+    return result
 
 
 @contextmanager
-def _collecting_signals() -> Iterator[list[int]]:
-    """Make signals raise nothing, and only add them to a list. An exception could leave a loop half built."""
-    signals: list[int] = []
+def _collecting_signals() -> Iterator[None]:
+    """Make signals raise nothing, and only record them. An exception could leave a loop half built."""
     previous_handlers = {signum: signal.getsignal(signum) for signum in stop_signals()}
     try:
         for signum in previous_handlers:
-            signal.signal(signum, lambda number, _: signals.append(number))
-        yield signals
+            signal.signal(signum, lambda number, _: _caught_signals.append(number))
+        yield
     finally:
-        # Restore the handlers, or ignore further signals if one was caught. The event loop has reset the
-        # handlers to their defaults, so the next signal would kill the process without any cleanup.
-        was_signaled = bool(signals or _caught_signals)
         for signum, handler in previous_handlers.items():
-            signal.signal(signum, signal.SIG_IGN if was_signaled else handler)
+            signal.signal(signum, signal.SIG_IGN if _caught_signals else handler)
 
 
-def _run_until_signal(main: Coroutine[Any, Any, T], signals: list[int]) -> T:
-    """Run `main` in a new event loop, which takes over adding to `signals`. The first one cancels `main`."""
+@contextmanager
+def _wakeup_pipe() -> Iterator[int]:
+    """Yield a descriptor from which the number of each signal can be read."""
+    reader, writer = os.pipe()
+    os.set_blocking(writer, False)
+    previous = signal.set_wakeup_fd(writer, warn_on_full_buffer=False)
+    try:
+        yield reader
+    finally:
+        signal.set_wakeup_fd(previous)
+        os.close(reader)
+        os.close(writer)
+
+
+def _run_until_signal(main: Coroutine[Any, Any, T], wakeup_fd: int) -> T:
+    """Run `main` in a new event loop. The first terminating signal in `wakeup_fd` cancels `main`.
+
+    The loop's own `add_signal_handler` will not do. A loop that is ending drops the signals that it has not
+    read yet, and then resets the handlers, so that a signal would kill the process without any cleanup.
+    """
     # Import asyncio late: --version does not need it, and `run` starts its servers before it needs asyncio.
     import asyncio
 
-    async def run_with_handlers() -> T:
+    async def run_cancelable() -> T:
         loop = asyncio.get_running_loop()
         task = asyncio.current_task()
         assert task is not None
 
-        def stop(signum: int) -> None:
-            if not signals:
-                signals.append(signum)
+        def on_signal() -> None:
+            [signum] = os.read(wakeup_fd, 1)
+            if signum in STOP_SIGNALS:
+                loop.remove_reader(wakeup_fd)  # a second signal must not cancel the cleanup
                 task.cancel()
 
-        for signum in stop_signals():
-            loop.add_signal_handler(signum, stop, signum)
-        if signals:  # it arrived before the loop had its handlers
+        if _caught_signals:  # it arrived while the loop was starting
             raise asyncio.CancelledError
+        loop.add_reader(wakeup_fd, on_signal)
         return await main
 
     try:
-        return asyncio.run(run_with_handlers())
+        return asyncio.run(run_cancelable())
     except asyncio.CancelledError:
-        if not signals:
+        if not _caught_signals:
             raise
-        raise interrupted_error(signals[0]) from None
+        raise interrupted_error(_caught_signals[0]) from None
     except Interrupted as error:
-        if not signals:
+        if not _caught_signals:
             raise
         # `main` turned its cancellation into this error, which does not name the signal yet.
-        stopped = interrupted_error(signals[0], error.problems, error.activity)
+        stopped = interrupted_error(_caught_signals[0], error.problems, error.activity)
         stopped.warnings = error.warnings
         stopped.partial_result = error.partial_result
         raise stopped from None

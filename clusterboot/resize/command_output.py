@@ -15,9 +15,18 @@ from contextlib import contextmanager
 from typing import NamedTuple
 
 _STDERR = 2
+# The start of a script that must survive Ctrl-C and a hangup, as must its children. Its process is started
+# with these signals blocked (see `user_command`).
+IGNORE_TERMINAL_SIGNALS = """
+import signal
+terminal_signals = (signal.SIGINT, signal.SIGQUIT, signal.SIGHUP)
+for signum in terminal_signals:
+    signal.signal(signum, signal.SIG_IGN)
+signal.pthread_sigmask(signal.SIG_UNBLOCK, terminal_signals)
+"""
 # Copies stdin to stderr until all writers have gone, and discards what stderr does not accept. It is a
 # separate process because the command may outlive clusterboot.
-_RELAY_SCRIPT = """
+_RELAY_SCRIPT = f"""{IGNORE_TERMINAL_SIGNALS}
 import contextlib, os, select
 while data := os.read(0, 65536):
     with contextlib.suppress(OSError):

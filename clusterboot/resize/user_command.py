@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from math import inf
 
 from clusterboot.errors import usage_error
-from clusterboot.resize.command_output import command_output
+from clusterboot.resize.command_output import IGNORE_TERMINAL_SIGNALS, command_output
 from clusterboot.topology import Node
 from clusterboot.wire.ask import poll_while
 
@@ -31,14 +31,14 @@ _TERMINATE_SECONDS = 0.2
 # Max seconds to wait for a command's last output. A server that it has started may keep that output open.
 _LAST_OUTPUT_SECONDS = 0.3
 # Runs a command and exits with its status. If a signal killed it, the status is 128 + n, as in a shell.
-_WRAPPER_SCRIPT = """
-import signal, subprocess, sys
+_WRAPPER_SCRIPT = f"""{IGNORE_TERMINAL_SIGNALS}
+import subprocess, sys
 try:
     command = subprocess.Popen(sys.argv[1:])
     signal.signal(signal.SIGTERM, lambda *_: command.terminate())
     status = command.wait()
 except OSError as failed:
-    sys.exit(f"{sys.argv[1]}: {failed.strerror}")
+    sys.exit(f"{{sys.argv[1]}}: {{failed.strerror}}")
 sys.exit(status if status >= 0 else 128 - status)
 """
 
@@ -72,7 +72,7 @@ async def run_command(
     If this coroutine is canceled, the command continues in the background. For `descriptors`, see
     `_start_command`.
     """
-    with _ignoring_terminal_signals(), command_output() as output:
+    with _blocking_terminal_signals(), command_output() as output:
         process = _start_command(argv, output.descriptor, descriptors)
     if not await _exits_within(process, seconds):
         process.terminate()
@@ -91,19 +91,17 @@ async def _exits_within(process: subprocess.Popen[bytes], seconds: float) -> boo
 
 
 @contextmanager
-def _ignoring_terminal_signals() -> Iterator[None]:
-    """Make the processes that the block starts ignore Ctrl-C and a hangup. They inherit that setting.
+def _blocking_terminal_signals() -> Iterator[None]:
+    """Shield the processes that the block starts from Ctrl-C and a hangup, until they ignore those signals.
 
-    An interrupted command could leave the server stopped or half installed.
+    An interrupted command could leave the server stopped or half installed. If this process ignored the
+    signals for its children to inherit, it would miss one that arrives during the block.
     """
-    old_handlers = {}
-    for signum in (signal.SIGINT, signal.SIGQUIT, signal.SIGHUP):
-        old_handlers[signum] = signal.signal(signum, signal.SIG_IGN)
+    old_mask = signal.pthread_sigmask(signal.SIG_BLOCK, (signal.SIGINT, signal.SIGQUIT, signal.SIGHUP))
     try:
         yield
     finally:
-        for signum, handler in old_handlers.items():
-            signal.signal(signum, handler)
+        signal.pthread_sigmask(signal.SIG_SETMASK, old_mask)
 
 
 def _start_command(argv: Sequence[str], output: int, descriptors: Sequence[int]) -> subprocess.Popen[bytes]:

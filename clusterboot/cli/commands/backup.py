@@ -53,11 +53,14 @@ def backup(
                 result = await operation.backup(session, target)
                 return result, session.views
 
+    target = NewBackup(directory)
     try:
-        with NewBackup(directory) as target:
+        with target:
             result, views = run_async(work(target))
     except Interrupted as error:
         hint = "no backup was written; rerun the same command"
+        if target.is_finished:
+            hint = f"the backup in {directory} is complete"
         raise Interrupted(error.problems[0].with_hint(hint)) from None
     binaries = installed_servers(access.topology.servers.command, option="--server PATH")
     warnings = restore_warnings(binaries, result.shards, views)

@@ -61,7 +61,7 @@ class NewBackup:
     def __init__(self, directory: Path) -> None:
         self.directory = directory
         self._files: list[PartialFile] = []
-        self._finished = False
+        self.is_finished = False
 
     def __enter__(self) -> NewBackup:
         directory = self.directory
@@ -124,12 +124,12 @@ class NewBackup:
                 _sync_directory(self.directory)
             for new_directory in self._new_directories:
                 _sync_directory(new_directory.parent)  # the parent holds the new directory's name
-        self._finished = True
+        self.is_finished = True
 
     def __exit__(self, *exc: object) -> None:
         for file in self._files:
             file.close()
-        if not self._finished:
+        if not self.is_finished:
             self._remove()
         os.close(self._descriptor)  # releases the directory's lock
 
