@@ -5,7 +5,8 @@
         client.set("order:1", "tea")
 
 The cluster starts with the first test that uses it. Each pytest-xdist worker gets its own cluster. But if a
-topology file names a running cluster, the workers share that cluster and take turns.
+topology file names a running cluster, the workers share that cluster and take turns. For the cluster of
+`clusterboot run`, see `api/under_run`.
 
 This module imports the rest of the package only inside its functions. The reason is that pytest imports this
 module on every run, wherever clusterboot is installed.
@@ -25,6 +26,7 @@ import pytest
 if TYPE_CHECKING:
     from clusterboot.api.cluster import RedisCluster
     from clusterboot.api.fixture import FixtureLock, FixtureOptions
+    from clusterboot.api.under_run import Choice
 
 # Each option's metavar and help text, by name.
 _OPTIONS = {
@@ -41,6 +43,8 @@ _OPTIONS = {
 }
 _FLAGS = {"tls": "use TLS, with new certificates", "auth": "require a random password"}
 _CONFIG_HELP = "a setting for all servers, as NAME=VALUE; can be repeated"
+# `run` sets these, and so do jobs that pass on the outputs of the GitHub Action.
+_CLUSTER_VARIABLES = ("CLUSTERBOOT_TOPOLOGY", "CLUSTERBOOT_NODES", "CLUSTERBOOT_URL", "REDIS_CLUSTER_NODES")
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -71,11 +75,57 @@ class _Session(NamedTuple):
 
 
 _SESSION = pytest.StashKey[_Session]()
+_CHOICE = pytest.StashKey["Choice | None"]()
 _LAST_CLEANED = pytest.StashKey["RedisCluster"]()
 # The ID of the last finished test that asked for the cluster.
 _LAST_USER = pytest.StashKey[str]()
 # Whether the running test asks for a clean cluster, which has not been cleaned yet.
 _AWAITS_CLEANING = pytest.StashKey[bool]()
+
+
+def pytest_sessionstart(session: pytest.Session) -> None:
+    """Choose the cluster before a test can change the environment. With -q, print the header's note."""
+    config = session.config
+    note = pytest_report_header(config)
+    terminal = config.pluginmanager.get_plugin("terminalreporter")
+    # Programs read the output of --collect-only.
+    if (
+        note
+        and terminal
+        and (terminal.no_header or not terminal.showheader)
+        and not config.option.collectonly
+    ):
+        terminal.write_line(note)
+
+
+def pytest_report_header(config: pytest.Config) -> str | None:
+    """Say so if the environment names a cluster that the fixtures do not use."""
+    choice = _choice(config)
+    return choice.note if choice and choice.note else None
+
+
+def _choice(config: pytest.Config) -> Choice | None:
+    """Return what the fixtures take from `clusterboot run`. Later calls return the same."""
+    if _CHOICE in config.stash:
+        return config.stash[_CHOICE]
+    config.stash[_CHOICE] = None
+    variable = next((name for name in _CLUSTER_VARIABLES if os.environ.get(name)), None)
+    if variable is None:
+        return None
+    from clusterboot.api.under_run import choose
+    from clusterboot.errors import ClusterbootError
+
+    try:
+        options = _read_options(config)
+    except (ClusterbootError, TypeError, ValueError):  # fail only the tests that need a cluster
+        return None
+    given = ["redis_cluster_topology"] if options.topology else options.server_options
+    # pytest-xdist marks its workers with `workerinput`, and their controller has the plugin "dsession".
+    has_workers = hasattr(config, "workerinput") or config.pluginmanager.has_plugin("dsession")
+    claims = ExitStack()
+    config.add_cleanup(claims.close)
+    config.stash[_CHOICE] = choose(variable, given, options.topology, claims, has_workers=has_workers)
+    return config.stash[_CHOICE]
 
 
 @pytest.hookimpl(hookwrapper=True, tryfirst=True)
@@ -203,7 +253,7 @@ def _open_session(config: pytest.Config) -> _Session:
     with ExitStack() as stack:
         try:
             options = _read_options(config)
-            cluster, lock = stack.enter_context(ready_cluster(options))
+            cluster, lock = stack.enter_context(ready_cluster(options, _choice(config)))
             session_stack = stack.pop_all()  # so that the cluster outlives this block
             config.stash[_SESSION] = _Session(cluster=cluster, reason="", lock=lock, stack=session_stack)
         except ClusterbootError as error:

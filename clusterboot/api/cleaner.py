@@ -5,12 +5,14 @@ The cluster is healed if possible. Otherwise it is started again, with new node 
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
-from contextlib import suppress
+import os
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from clusterboot.api.blocking import run_blocking
 from clusterboot.base.deadline import Deadline
+from clusterboot.core.results import FaultResult
 from clusterboot.errors import ClusterbootError
 from clusterboot.local.own_servers import OwnServer, own_servers, running_names
 from clusterboot.runner.access import Access
@@ -19,7 +21,7 @@ from clusterboot.testing.faults.fault import Fault, apply_fault
 from clusterboot.testing.flush import flush
 from clusterboot.testing.pending_failovers import PendingFailovers
 from clusterboot.testing.setup_keeper import SetupKeeper
-from clusterboot.testing.setups import rolled_back
+from clusterboot.testing.setups import Setups, rolled_back
 from clusterboot.testing.throwaway import ThrowawayCluster
 from clusterboot.wire.ask import Asker
 
@@ -36,13 +38,17 @@ CLEANERS: dict[Path, Cleaner] = {}
 class Cleaner:
     """Cleans one throwaway cluster. Create it before the first test uses the cluster."""
 
-    def __init__(self, servers: ThrowawayCluster) -> None:
+    def __init__(self, servers: ThrowawayCluster, original: Setups | None = None) -> None:
+        """For a cluster that is not new, pass the setups that its servers start with, and use `borrowed`."""
         self._servers = servers
         self._topology = servers.real_topology
         self._keeper = SetupKeeper(self._topology.names)
         self._failovers = PendingFailovers(servers.logs)
         self._healing_seconds = max(_MIN_HEALING_SECONDS, len(self._topology.nodes))
-        self._run(self._keeper.start)
+        if original is None:
+            self._run(self._keeper.start)
+        else:
+            self._keeper.start_from(original)
         self._last_working_setups = self._keeper.original
         self._starting_again_helps = True
         self._was_cut_short = False
@@ -64,6 +70,52 @@ class Cleaner:
         self._last_working_setups = self._keeper.wanted
         return notice
 
+    @contextmanager
+    def borrowed(self) -> Iterator[None]:
+        """Heal a cluster that other programs use too, before and after the block. Raises ClusterbootError.
+
+        The keys stay. The block's libraries, settings and users do not, or the next run of the same suite
+        would fail to create them.
+        """
+        try:
+            self._run(self._heal)
+        except ClusterbootError:
+            self._start_again()
+        found = self._last_working_setups = self._keeper.wanted
+        pid = os.getpid()
+        try:
+            yield
+        finally:
+            if os.getpid() == pid:  # a forked child leaves the block too when it exits
+                with suppress(ClusterbootError):  # the tests are over, and the next borrower tries again
+                    self._give_back(found)
+
+    def _give_back(self, found: Setups) -> None:
+        async def go_back(fleet: Asker) -> None:
+            await self._keeper.go_back(fleet, found, running_names(self._own_servers()))
+
+        try:
+            self._run(go_back)  # first, because a setting may keep the cluster from healing
+            self._run(self._heal)
+            self._run(go_back)  # for the servers that were down
+        except ClusterbootError:
+            self._keeper.wanted = self._last_working_setups = found
+            self._start_again()
+
+    async def _heal(self, fleet: Asker) -> None:
+        await self._failovers.wait()
+        await self._keeper.read_changes(fleet, running_names(self._own_servers()))
+        # Be more patient than between tests, because starting again would lose the keys.
+        await self._apply_heal(fleet, 3 * self._healing_seconds)
+        await self._keeper.restore(fleet)
+
+    async def _apply_heal(self, fleet: Asker, seconds: float) -> FaultResult:
+        servers = self._servers
+        deadline = Deadline(seconds)
+        return await apply_fault(
+            Fault("heal"), servers.file, self._topology, servers.credentials, fleet, deadline
+        )
+
     def _start_again(self) -> str:
         # A test may have broken the cluster with a setting such as maxmemory, or with a user's rules.
         latest = self._keeper.wanted
@@ -81,7 +133,7 @@ class Cleaner:
                 continue
             tried.append(setups)
             self._servers.start_over()
-            self._failovers = PendingFailovers(self._servers.logs)  # the logs are new too
+            self._failovers = PendingFailovers(self._servers.logs)  # the old servers' failovers are over
             run_blocking(self._servers.form())
             self._keeper.wanted = setups
             try:
@@ -115,11 +167,7 @@ class Cleaner:
         await self._heal_and_flush(fleet, self._healing_seconds / 2, setup_may_differ=True)
 
     async def _heal_and_flush(self, fleet: Asker, seconds: float, *, setup_may_differ: bool) -> None:
-        deadline = Deadline(seconds)
-        servers = self._servers
-        healed = await apply_fault(
-            Fault("heal"), servers.file, self._topology, servers.credentials, fleet, deadline
-        )
+        healed = await self._apply_heal(fleet, seconds)
         is_touched = setup_may_differ or healed.changed
         if is_touched:
             await self._keeper.restore(fleet)

@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from clusterboot.api.cluster import RedisCluster
 from clusterboot.api.errors import hints_for
 from clusterboot.api.functions import plan_cluster, start_cluster
+from clusterboot.api.under_run import Choice, borrow_cluster, copy_cluster
 from clusterboot.base.command_lines import STATUS
 from clusterboot.base.option_names import PYTEST
 from clusterboot.errors import error_from, not_ready, usage_error
@@ -49,23 +50,33 @@ class FixtureOptions(NamedTuple):
     directories: Sequence[Path] = ()
 
     @property
-    def describes_servers(self) -> bool:
-        """Whether an option is given that applies only to a throwaway cluster."""
-        has_security = self.security != SecurityOptions()
-        return bool(self.primaries or self.replicas or self.server or self.config or has_security)
+    def server_options(self) -> list[str]:
+        """The names of the given options that apply only to a throwaway cluster."""
+        values = {name: getattr(self, name) for name in ("primaries", "replicas", "server", "config")}
+        values |= vars(self.security)
+        return [f"redis_cluster_{name}" for name, value in values.items() if value]
 
 
 @contextmanager
-def ready_cluster(options: FixtureOptions) -> Iterator[tuple[RedisCluster, FixtureLock | None]]:
+def ready_cluster(
+    options: FixtureOptions, choice: Choice | None = None
+) -> Iterator[tuple[RedisCluster, FixtureLock | None]]:
     """Yield a Ready cluster and its lock. Raises ClusterbootError.
 
     If the options name a topology file, the cluster is the running cluster of that file. Otherwise it is a
-    new throwaway cluster, and the lock is None.
+    throwaway cluster, which is new unless `choice` says otherwise, and the lock is None.
     """
+    if choice and choice.record:
+        with hints_for(None, PYTEST):
+            timeout = _parse_timeout(options.timeout)
+        provide = borrow_cluster if choice.is_claimed else copy_cluster
+        with provide(choice.record, timeout) as cluster:
+            yield cluster, None
+        return
     if options.topology is not None:
         file = Path(options.topology)
         with hints_for(file, PYTEST):
-            if options.describes_servers:
+            if options.server_options:
                 hint = "remove the other redis_cluster options"
                 raise usage_error("with a topology, the fixture does not start any servers.", hint)
             cluster, lock = _running_cluster(file, _parse_timeout(options.timeout))

@@ -18,6 +18,7 @@ from clusterboot.errors import usage_error
 from clusterboot.runner.access import load_access
 
 if TYPE_CHECKING:
+    from clusterboot.api.cleaner import Cleaner
     from clusterboot.local.settings import Setting
     from clusterboot.testing.security import SecurityOptions
     from clusterboot.testing.throwaway import ThrowawayCluster
@@ -179,21 +180,33 @@ def start_cluster(servers: ThrowawayCluster, options: OptionNames) -> Iterator[R
             servers.wait()
             # Import these only after the servers have started, so that the imports do not delay them.
             from clusterboot.api.blocking import run_blocking
-            from clusterboot.api.cleaner import CLEANERS, Cleaner
+            from clusterboot.api.cleaner import Cleaner
 
             run_blocking(servers.form())
-            CLEANERS[servers.file] = Cleaner(servers)
-            stack.callback(CLEANERS.pop, servers.file)
-        cluster = RedisCluster(
-            servers.file,
-            servers.real_topology,
-            servers.credentials,
-            url=servers.url,
-            environment=servers.environment,
-            timeout=servers.timeout,
-        )
-        with closing(cluster):
+            cleaner = Cleaner(servers)
+        with open_cluster(servers, cleaner) as cluster:
             yield cluster
     finally:
         with hints_for(None, options):
             stack.close()
+
+
+@contextmanager
+def open_cluster(servers: ThrowawayCluster, cleaner: Cleaner) -> Iterator[RedisCluster]:
+    """Yield the public object for a formed throwaway cluster, and close its clients afterward."""
+    from clusterboot.api.cleaner import CLEANERS
+
+    cluster = RedisCluster(
+        servers.file,
+        servers.real_topology,
+        servers.credentials,
+        url=servers.url,
+        environment=servers.environment,
+        timeout=servers.timeout,
+    )
+    CLEANERS[servers.file] = cleaner
+    try:
+        with closing(cluster):
+            yield cluster
+    finally:
+        del CLEANERS[servers.file]

@@ -25,6 +25,8 @@ class PendingFailovers:
 
     def __init__(self, logs: Iterable[Path]) -> None:
         self._offset_by_log = dict.fromkeys(logs, 0)
+        for log in self._offset_by_log:  # skip what has happened so far
+            self._read_new_lines(log)
 
     async def wait(self) -> None:
         """Wait until the failovers that were requested since the last call have succeeded or failed."""

@@ -15,7 +15,15 @@ from clusterboot.core.keys.functions import FUNCTION_LIST, parse_library
 from clusterboot.core.nodes.parsing import parse_fields
 from clusterboot.core.observe.setups import ACL_LIST
 from clusterboot.errors import raise_problems
-from clusterboot.testing.setups import Item, Setup, Setups, commands_for, updated, with_changes
+from clusterboot.testing.setups import (
+    Item,
+    Setup,
+    Setups,
+    commands_for,
+    commands_to_undo,
+    updated,
+    with_changes,
+)
 from clusterboot.topology import RESERVED_SETTINGS
 from clusterboot.wire.ask import COMMAND_STATS, Asker, as_text, ask_all, ask_or_raise
 from clusterboot.wire.replies import Rejected, as_list, as_strings, parse_config
@@ -50,6 +58,12 @@ class SetupKeeper:
         self.original = {name: reading.setup for name, reading in readings.items()}
         self.wanted = self.original
 
+    def start_from(self, original: Setups) -> None:
+        """Take over a cluster that others have used. All that differs from `original` counts as wanted."""
+        self._run_ids = dict.fromkeys(self._names, "")  # as if all servers had restarted
+        self.original = original
+        self.wanted = original
+
     async def note_counters(self, fleet: Asker) -> None:
         """Note the counters that `read_changes` compares with. Call this last before a test."""
         self._counters, _ = await ask_all(self._names, lambda name: _read_counters(fleet, name))
@@ -73,6 +87,14 @@ class SetupKeeper:
             for command in commands_for(name, self.wanted, reading.setup, is_primary=reading.is_primary):
                 await ask_or_raise(fleet, name, command)
             self._run_ids[name] = reading.run_id
+
+    async def go_back(self, fleet: Asker, earlier: Setups, running: Collection[str]) -> None:
+        """Give the `running` servers their `earlier` setups. Raises NodeFailed."""
+        readings, _ = await ask_all(running, lambda name: _read(fleet, name, self.wanted[name]))
+        for name, reading in readings.items():
+            for command in commands_to_undo(name, earlier, reading.setup, is_primary=reading.is_primary):
+                await ask_or_raise(fleet, name, command)
+        self.wanted = earlier
 
     def _update(self, readings: dict[str, _Reading]) -> None:
         restarted = {name for name, reading in readings.items() if reading.run_id != self._run_ids[name]}

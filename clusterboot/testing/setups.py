@@ -88,5 +88,16 @@ def commands_for(name: str, wanted: Setups, current: Setup, *, is_primary: bool)
         yield ("ACL", "SETUSER", user, *reset, "resetchannels", *users[user].split(" "))
 
 
+def commands_to_undo(name: str, earlier: Setups, current: Setup, *, is_primary: bool) -> Iterator[Command]:
+    """Yield the commands that take a node back to its `earlier` setup."""
+    if is_primary:
+        known = {library for setup in earlier.values() for library in _of_kind("library", setup)}
+        for library in _of_kind("library", current).keys() - known:
+            yield ("FUNCTION", "DELETE", library)
+    yield from commands_for(name, earlier, current, is_primary=is_primary)
+    for role in _of_kind("role", current).keys() - _of_kind("role", earlier[name]).keys():
+        yield ("ACL", "DELROLE", role)
+
+
 def _of_kind(kind: str, setup: Setup) -> dict[str, str]:
     return {item.name: value for item, value in setup.items() if item.kind == kind}

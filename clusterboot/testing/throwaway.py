@@ -16,9 +16,10 @@ are dropped. The cluster gets a topology file of its own, which all commands acc
 
 from __future__ import annotations
 
+import signal
 from collections.abc import Iterable, Sequence
 from contextlib import ExitStack, suppress
-from dataclasses import KW_ONLY, dataclass, field
+from dataclasses import KW_ONLY, dataclass, field, replace
 from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -65,6 +66,9 @@ if TYPE_CHECKING:
     from clusterboot.wire.ask import Asker
     from clusterboot.wire.traffic import OnExchange
 
+# Files in the cluster's directory.
+TOPOLOGY_FILE = "topology.yaml"
+PASSWORD_FILE = "password"  # noqa: S105 (not a password)
 # The client ports whose bus port is a valid port too.
 _USABLE_PORTS = range(1, 65536 - BUS_OFFSET)
 # These settings are not allowed, because clusterboot and the replicas could no longer log in.
@@ -162,6 +166,18 @@ def _directory_error(error: OSError) -> UsageError:
     return UsageError.of("state-folder", message, hint=hint)
 
 
+def _empty_directory(server: Server) -> None:
+    """Leave a stopped server only a new config file, and its log, which may tell why a test has failed."""
+    log = server.directory / LOG
+    set_aside = server.directory.with_suffix(".log")
+    with suppress(FileNotFoundError):
+        log.replace(set_aside)
+    remove_directory(str(server.directory))
+    server.write_config()
+    with suppress(FileNotFoundError):
+        set_aside.replace(log)
+
+
 @dataclass(eq=False, repr=False)  # no repr, because the settings may contain a passphrase
 class ThrowawayCluster:
     """A context manager that starts a throwaway cluster's servers, and removes everything on exit.
@@ -193,6 +209,7 @@ class ThrowawayCluster:
             try:
                 self.guardian = GuardianClient(self.binary.path, runs_command=self.runs_command)
                 on_error.callback(self.guardian.close)
+                self.directory = self.guardian.directory
                 self._start_servers(ports)
             except OSError as error:
                 raise _directory_error(error) from None
@@ -205,13 +222,32 @@ class ThrowawayCluster:
         if self.first_port is not None:  # otherwise, `claim_free_ports` has already checked the ports
             check_ports(self._servers)
         if self.security.uses_tls:
-            self.tls = install_certificates(self.security, self.settings, self.guardian.directory)
+            self.tls = install_certificates(self.security, self.settings, self.directory)
         for index, server in enumerate(self._servers):
             self._start(index, server)
 
     def __exit__(self, *exc: object) -> None:
         with self._claims:
             self.guardian.close()
+
+    def attach(self, directory: Path, server_settings: Sequence[Sequence[Setting]]) -> None:
+        """Stand for the formed cluster that another process keeps in `directory`. Do not enter it then.
+
+        `topology` must come from that cluster's file. `server_settings` has the settings of each server.
+        """
+        self.directory = directory
+        self.real_topology = self.topology
+        self.password = choose_password(self.security, self.seconds)
+        self.tls = self.topology.tls
+        self._servers = [
+            replace(self._new_server(node.port), settings=tuple(settings))
+            for node, settings in zip(self.topology.nodes, server_settings, strict=True)
+        ]
+
+    @property
+    def server_settings(self) -> list[tuple[Setting, ...]]:
+        """The settings of each server, including those that clusterboot has added."""
+        return [server.settings for server in self._servers]
 
     @property
     def seconds(self) -> float:
@@ -233,7 +269,7 @@ class ThrowawayCluster:
     @property
     def file(self) -> Path:
         """The cluster's topology file, which exists once the cluster is formed."""
-        return self.guardian.directory / "topology.yaml"
+        return self.directory / TOPOLOGY_FILE
 
     @property
     def logs(self) -> list[Path]:
@@ -242,9 +278,8 @@ class ThrowawayCluster:
 
     @property
     def url(self) -> str:
-        """The URL of the first primary, or of the first node until the cluster is formed."""
-        rows = self.result.nodes if self.result is not None else ()
-        primary_addresses = (row.address for row in rows if row.role == "primary")
+        """The URL of the first node that starts as a primary. Call `wait` first."""
+        primary_addresses = (node.address for node in self.real_topology.nodes if node.role == "primary")
         address = next(primary_addresses, self.addresses[0])
         # Name the default user, because redis-cli fails to log in with an empty username.
         login = f"default:{quote(self.password, safe='')}@" if self.password else ""
@@ -367,14 +402,13 @@ class ThrowawayCluster:
         def if_starting(server: Server) -> Server | None:
             return server if own_by_server[server].is_starting() else None
 
-        for server in self._servers:
-            self.guardian.send("stop", server.port)
+        for own in own_by_server.values():
+            own.signal(signal.SIGKILL)
         with suppress(OutOfTime):  # `check_ports` then names the port that is still in use
             wait_for_servers(self._servers, if_running, Deadline(_EXIT_SECONDS))
         for server, own in own_by_server.items():
-            remove_directory(str(server.directory))
             try:
-                server.write_config()
+                _empty_directory(server)
                 own.check_ports()
                 own.start()
             except OSError as error:
@@ -400,7 +434,7 @@ class ThrowawayCluster:
         topology = topology_on_ports(self.topology, [server.port for server in self._servers])
         auth = None
         if self.password:
-            password_file = self.guardian.directory / "password"
+            password_file = self.directory / PASSWORD_FILE
             write(password_file, f"{self.password}\n", replace=False)
             password_file.chmod(0o600)
             auth = Auth(password_file=password_file)
@@ -426,14 +460,14 @@ class ThrowawayCluster:
         return ports
 
     def _new_server(self, port: int) -> Server:
-        directory = self.guardian.directory / str(port)
+        directory = self.directory / str(port)
         defaults = {}
         if "cluster-announce-ip" in self.binary.optional_settings:
             # Announce the host. A node learns its address from its peers, so the only node of a cluster would
             # otherwise give clients an empty host.
             defaults["cluster-announce-ip"] = HOST
         if self.security.uses_tls:
-            defaults.update(Certificates.inside(self.guardian.directory).settings)
+            defaults.update(Certificates.inside(self.directory).settings)
         settings = merge_settings(defaults.items(), self.settings)
         return Server(
             name=f"{HOST}:{port}",

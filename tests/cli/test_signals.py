@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import subprocess
 import sys
+from pathlib import Path
 from textwrap import dedent
 
 import pytest
 
-from tests.harness.cli import environment
+from tests.harness.cli import clusterboot, environment
+from tests.harness.servers import Servers, any_kind, binary
 
 # Each test has a process of its own, because a process that has caught a signal ignores all later ones.
 SCRIPT = """
@@ -107,3 +109,36 @@ def test_ctrl_c_while_the_user_s_command_is_being_started_stops_only_clusterboot
             await run_command(["sh", "-c", "kill -INT $$; echo survived"])
         """
     assert sorted(output_of(work)) == ["130", "survived"]
+
+
+def signalled_after_its_loop(*arguments: str | Path) -> subprocess.CompletedProcess[str]:
+    """Run clusterboot, which gets SIGTERM when its first event loop has just ended."""
+    script = """
+        import asyncio, signal
+        from clusterboot.__main__ import main
+        run = asyncio.run
+        asyncio.run = lambda work: (run(work), signal.raise_signal(signal.SIGTERM))[0]
+        main()
+        """
+    argv = [sys.executable, "-c", dedent(script), *arguments]
+    return subprocess.run(argv, capture_output=True, text=True, timeout=120, env=environment())
+
+
+@pytest.mark.server
+def test_run_does_not_start_its_command_after_a_late_signal() -> None:
+    shape = ("--primaries", "1", "--replicas", "0")
+    done = signalled_after_its_loop("run", "--server", binary(any_kind()), *shape, "--", "echo", "started")
+    assert (done.returncode, done.stdout) == (143, "")
+    assert "stopped by SIGTERM before the command started" in done.stderr
+
+
+@pytest.mark.server
+def test_backup_does_not_deny_its_files_after_a_late_signal(tmp_path: Path) -> None:
+    with Servers(any_kind(), 1) as servers:
+        file = tmp_path / "topology.yaml"
+        file.write_text(servers.topology())
+        assert clusterboot("up", file).exit == 0
+        done = signalled_after_its_loop("backup", file, tmp_path / "saved")
+    assert done.returncode == 143
+    assert "is complete" in " ".join(done.stderr.split())
+    assert list((tmp_path / "saved").glob("*.rdb"))

@@ -138,7 +138,7 @@ def run(
             status = EXIT_FAILED  # an exception counts as a failed run for --keep-logs
             try:
                 cluster.wait()
-                result = run_async(cluster.form(shell.on_exchange))
+                result = run_async(_form_and_record(cluster, shell))
                 set_output_timeout(None)  # the timeout covers only forming the cluster
                 if info is not None:
                     _write_info(info, result, cluster)
@@ -151,6 +151,21 @@ def run(
             return status
 
     return shell.run_command("run", lambda: _report_start_failure(shell, work), error_status=EXIT_FAILED)
+
+
+async def _form_and_record(cluster: ThrowawayCluster, shell: Shell) -> UpResult:
+    """Form the cluster, and describe it for the pytest fixtures."""
+    from clusterboot.runner.access import Access
+    from clusterboot.testing.run_record import write_record
+    from clusterboot.testing.setup_keeper import SetupKeeper
+
+    result = await cluster.form(shell.on_exchange)
+    # Read the setups now, because the user's command may change them before pytest starts.
+    keeper = SetupKeeper(cluster.real_topology.names)
+    access = Access(cluster.real_topology, cluster.credentials, Deadline(cluster.seconds))
+    await access.with_fleet(keeper.start, on_exchange=shell.on_exchange)
+    write_record(cluster, keeper.original)
+    return result
 
 
 def _cluster_shape(
@@ -208,8 +223,11 @@ def _report_start_failure(shell: Shell, work: Callable[[], int]) -> int:
 
 def _keep_logs(cluster: ThrowawayCluster, directory: Path) -> None:
     """Copy the server logs. If that fails, print why, but do not change the outcome of the run."""
+    from clusterboot.testing.run_record import copy_other_logs
+
     try:
         cluster.copy_logs(directory)
+        copy_other_logs(cluster, directory)
         outcome = f"the server logs are in {directory}"
     except OSError as error:
         outcome = f"the logs cannot be written to {directory}: {os_error_text(error)}"

@@ -1,6 +1,6 @@
 """Which libraries, settings and users a restarted server gets."""
 
-from clusterboot.testing.setups import Item, commands_for, updated, with_changes
+from clusterboot.testing.setups import Item, commands_for, commands_to_undo, updated, with_changes
 
 HZ = Item("setting", "hz")
 ANN = Item("user", "ann")
@@ -33,3 +33,12 @@ def test_what_was_undone_on_the_other_primaries_does_not_come_back():
     replica = {HZ: "10"}
     known = {"a": primary, "b": primary, "c": replica}
     assert updated(known, {"b": replica, "c": replica})["a"] == replica
+
+
+def test_undoing_deletes_only_what_is_new_and_roles_after_their_users():
+    earlier = {"a": {HZ: "10"}, "b": {SHOP: "code"}}
+    current = {HZ: "20", SHOP: "code", Item("library", "new"): "code", ANN: "on", Item("role", "r"): "+get"}
+    commands = [("CONFIG", "SET", "hz", "10"), ("ACL", "DELUSER", "ann"), ("ACL", "DELROLE", "r")]
+    assert list(commands_to_undo("a", earlier, current, is_primary=False)) == commands
+    on_primary = commands_to_undo("a", earlier, current, is_primary=True)
+    assert list(on_primary) == [("FUNCTION", "DELETE", "new"), *commands]
