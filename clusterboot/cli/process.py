@@ -252,7 +252,7 @@ def _wakeup_pipe() -> Iterator[int]:
 def _run_until_signal(main: Coroutine[Any, Any, T], wakeup_fd: int) -> T:
     """Run `main` in a new event loop. The first terminating signal in `wakeup_fd` cancels `main`.
 
-    The loop's own `add_signal_handler` will not do. A loop that is ending drops the signals that it has not
+    Do not use the loop's own signal handlers. A loop that is ending drops the signals that it has not
     read yet, and then resets the handlers, so that a signal would kill the process without any cleanup.
     """
     # Import asyncio late: --version does not need it, and `run` starts its servers before it needs asyncio.
