@@ -24,8 +24,9 @@ _COPY = "one with the same server and settings"
 
 
 class Choice(NamedTuple):
-    """What the fixtures take from `run`: its cluster if `is_claimed`, or else a copy, or without `record`
-    nothing. `note` is the line for pytest's header.
+    """What the fixtures take from `run`, and the `note` for pytest's header.
+
+    Without a `record`, they take nothing. With one, they use the cluster if `is_claimed`, and else copy it.
     """
 
     record: RunRecord | None = None
@@ -46,10 +47,8 @@ def choose(
     if record is None:
         if topology:
             return Choice()
-        note = (
-            f"clusterboot: the fixtures do not use the cluster in {variable}, because CLUSTERBOOT_TOPOLOGY "
-        )
-        note += "names no live 'clusterboot run'; redis_cluster_topology would use it, and delete its keys"
+        note = f"clusterboot: the fixtures do not use the cluster in {variable}, because they find no live "
+        note += "'clusterboot run' for it; redis_cluster_topology would use it, and delete its keys"
         return Choice(note=note)
     if topology and Path(os.path.realpath(topology)).parent == record.directory:
         return Choice()  # it is the cluster of `run`, shared like any running cluster
