@@ -89,10 +89,12 @@ def login_remedy(partners: _Pairs, views: Views, nodes: Iterable[Node], user: st
     distinct_passwords = {auth.password for auth in manual_logins}
     if len(distinct_passwords) > 1:  # one variable cannot hold several passwords
         return {"hint": "set masterauth on each node to the password of the other nodes in its shard"}
-    preparation = ""
+    preparation = alternative = ""
     if manual_logins:
         has_named_user = bool(user) or any(auth.username for auth in manual_logins)
         of_user = f" of the user {username}" if has_named_user else ""
+        if has_named_user and not user:
+            alternative = ". If the default user is off, take another user's password, and set masteruser too"
         preparation = f"set the environment variable {_AUTH_VARIABLE} to the password{of_user}, "
     settings = []  # pairs of CONFIG SET arguments and the node that needs them
     if user:
@@ -105,7 +107,8 @@ def login_remedy(partners: _Pairs, views: Views, nodes: Iterable[Node], user: st
     without_login = (name for name in partners if name not in own_logins)
     ask_pass = any(views[name].config.get("requirepass") == "set" for name in without_login)
     all_or_these = "all" if len(partners) == len(views) else "these"
-    hint = f"{preparation}run this, and make the same change in the config files of {all_or_these} nodes:"
+    persist = f"make the same change in the config files of {all_or_these} nodes"
+    hint = f"{preparation}run this, and {persist}{alternative}:"
     commands = []
     for setting, names in group_pairs(settings).items():
         is_for_all_nodes = len(names) == len(views)

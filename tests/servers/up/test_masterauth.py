@@ -88,6 +88,7 @@ def test_the_hint_reads_the_password_where_the_topology_has_it(
     file, env = two.file(replicas=1, auth=auth), {"ORDERS": SECRET, "PASSWORD": "pw"}
     hint = only_hint(file, "masterauth-missing", 3, env)
     assert hint.startswith(f"{first}run this, ")
+    assert ("If the default user is off" in hint) == (auth.get("username") == "ops")
     paste(hint, tmp_path, env | ({"MASTERAUTH": SECRET} if first else {}))
     assert_ready(file, env)
 
