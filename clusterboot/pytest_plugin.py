@@ -88,13 +88,9 @@ def pytest_sessionstart(session: pytest.Session) -> None:
     config = session.config
     note = pytest_report_header(config)
     terminal = config.pluginmanager.get_plugin("terminalreporter")
-    # Programs read the output of --collect-only.
-    if (
-        note
-        and terminal
-        and (terminal.no_header or not terminal.showheader)
-        and not config.option.collectonly
-    ):
+    if not note or not terminal or config.option.collectonly:  # programs read the output of --collect-only
+        return
+    if terminal.no_header or not terminal.showheader:
         terminal.write_line(note)
 
 

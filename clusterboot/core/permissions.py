@@ -49,7 +49,6 @@ def _grants(problem: Problem) -> list[tuple[str, str]]:
     """Return (user, rule) for each ACL rule that a problem asks for."""
     if problem.cause is not Cause.NO_PERMISSION or not problem.extra_lines:
         return []
-    user, *rules = (
-        problem.extra_lines[0].removeprefix("ACL SETUSER ").split(" ")
-    )  # neither can contain a space
+    # Neither a user's name nor a rule can contain a space.
+    user, *rules = problem.extra_lines[0].removeprefix("ACL SETUSER ").split(" ")
     return [(user, rule) for rule in rules]
