@@ -211,11 +211,10 @@ async def _cluster_info_problem(fleet: Asker, name: str, info: Reply, refused: R
     problem = explain_reply(refused, name)
     if problem.cause is not Cause.CLUSTER_DISABLED:
         return problem
+    fields, databases = parsing.parse_info(info)
     if isinstance(info, Rejected):
         [role] = await fleet.ask(name, ask.ROLE)
-        fields, databases = role_fields(role), {}
-    else:
-        fields, databases = parsing.parse_info(info)
+        fields = role_fields(role)
     config = parse_config(*await fleet.ask(name, *CONVERSION_QUERIES))
     view = View(name, ip="", peers=(), info=fields, config=config, databases=databases)  # it has no peers
     if is_fenced(view):  # the usual advice is a restart, which would lift the fence of `migrate`
