@@ -19,8 +19,8 @@ from clusterboot.errors import Problem, Remedy, warning
 from clusterboot.topology import Node, Topology
 
 _FORWARDED_HINT = (
-    "make each server listen on the port that it announces, and list it with that port in the topology; or "
-    "forward that port to it, also from the other nodes"
+    "make each server listen on the port that it announces (restart one at a time, with 'SHUTDOWN SAVE'), "
+    "and list it with that port in the topology; or forward that port to it, also from the other nodes"
 )
 
 
@@ -83,8 +83,10 @@ def port_for_replica(replica: View, node: Node, view: View) -> OtherPort | None:
 def ports_for_clients(topology: Topology, views: Views) -> list[OtherPort]:
     """Return each `other_port` to which clients are redirected. A single node redirects nobody."""
     nodes = [node for node in topology.without_leaving.nodes if node.name in views]
+    if len(nodes) < 2:
+        return []
     ports = []
-    for node in nodes if len(nodes) > 1 else ():
+    for node in nodes:
         view = views[node.name]
         other = other_port(node, view, view.me.port, tls=topology.tls is not None)
         if other and other.is_given_to_clients:

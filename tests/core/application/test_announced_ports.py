@@ -59,6 +59,7 @@ def test_a_port_for_clients_in_another_network_matters_only_to_replicas():
     assert closed(announcing(BY_HOSTNAME)) == []
     [problem] = closed(announcing(BY_HOSTNAME), {"b": "a"})
     assert problem.hint.startswith("make each server listen on the port that it announces")
+    assert "SHUTDOWN SAVE" in problem.hint
     assert problem.commands == ()
 
 
