@@ -186,7 +186,7 @@ class Fleet:
     def descriptors(self) -> list[int]:
         """Return the file descriptors of the open connections, except the extra ones of `ask_parallel`."""
         connections = [link.connection for link in self._links.values() if link.connection]
-        return [connection.descriptor for connection in connections if not connection.closed]
+        return [connection.descriptor for connection in connections if connection.is_open]
 
     def node(self, name: str) -> Node:
         """Return the node that has this name."""
@@ -327,16 +327,14 @@ class Fleet:
             if not all_connected:  # fall back to the node's main connection
                 return await self.ask(name, *commands, timeout=timeout)
             pairs = list(zip(links, parts, strict=True))
-            # Pack everything first, so that nothing delays the writes.
-            writes = []
-            for link, part in pairs:
-                if link.connection:
-                    writes.append((link.connection, link.connection.pack(part)))
-            for connection, packed in writes:
-                with suppress(RedisError, OSError):  # reading the replies fails too, and explains why
-                    await connection.send(packed)
-            requests = [self._ask(link, part, timeout, pacing=None, sent=True) for link, part in pairs]
-            results = await asyncio.gather(*requests, return_exceptions=True)
+            try:
+                await _send_together(pairs)
+                requests = [self._ask(link, part, timeout, pacing=None, sent=True) for link, part in pairs]
+                results = await asyncio.gather(*requests, return_exceptions=True)
+            except asyncio.CancelledError:
+                for link in links:
+                    link.drop()  # or the next request would get the unread replies
+                raise
         replies_by_link: list[list[Reply]] = []
         for result in results:
             if isinstance(result, BaseException):
@@ -643,6 +641,14 @@ class Fleet:
         if link.answered or self._deadline is None:
             return inf
         return self._deadline
+
+
+async def _send_together(pairs: Sequence[tuple[_Link, Sequence[Command]]]) -> None:
+    """Write each link's commands. They are all packed first, so that nothing delays the writes."""
+    writes = [(link.connection, link.connection.pack(part)) for link, part in pairs if link.connection]
+    for connection, packed in writes:
+        with suppress(RedisError, OSError):  # reading the replies fails too, and explains why
+            await connection.send(packed)
 
 
 def _mark_error_as_seen(task: asyncio.Task[list[Reply]]) -> None:

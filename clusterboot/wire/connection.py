@@ -160,6 +160,11 @@ class Connection(AbstractConnection):
         return self.is_connected and self.streams[0].at_eof()
 
     @property
+    def is_open(self) -> bool:
+        """Whether it has connected, and has been neither closed nor reset since."""
+        return self.is_connected and not self.closed and not self.streams[1].is_closing()
+
+    @property
     def descriptor(self) -> int:
         """The file descriptor of an open connection."""
         assert self._writer is not None, "connect comes first"

@@ -7,6 +7,7 @@ import inspect
 import resource
 import socket
 import ssl
+import struct
 import threading
 import time
 from collections.abc import Callable
@@ -493,3 +494,55 @@ def test_a_callers_timeout_holds_even_while_outages_are_waited_out():
 
     with socket.create_server(("127.0.0.1", 0)) as silent, pytest.raises(NodeFailed, match="did not answer"):
         use(work, at(silent.getsockname()[1]))
+
+
+@pytest.mark.parametrize("turns", range(5))
+def test_a_canceled_parallel_request_leaves_no_reply_to_the_next(turns):
+    async def work(fleet):
+        await fleet.ask_parallel("a", PING)
+        request = asyncio.ensure_future(fleet.ask_parallel("a", ("ECHO", "canceled")))
+        for _ in range(turns):
+            await asyncio.sleep(0)
+        request.cancel()
+        await asyncio.wait([request])
+        return await fleet.ask_parallel("a", ("ECHO", "mine"))
+
+    with Echo({PING: b"+PONG\r\n"}) as echo:
+        assert use(work, at(echo.port)) == ["mine"]
+
+
+def test_a_connection_has_a_descriptor_only_once_it_is_open():
+    async def work(fleet):
+        request = asyncio.ensure_future(fleet.ask("a", ("ECHO", "x")))
+        counts = []
+        while not request.done():
+            counts.append(len(fleet.descriptors()))
+            await asyncio.sleep(0)
+        return counts
+
+    with Echo({}) as echo:
+        counts = use(work, at(echo.port))
+    assert (counts[0], counts[-1]) == (0, 1)
+
+
+def test_a_connection_that_was_reset_has_no_descriptor():
+    def reset(connection):
+        connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        connection.sendall(b"+OK\r\n")
+        has_reply.wait()
+        raise OSError  # the fake then closes the connection
+
+    async def work(fleet):
+        await fleet.ask("a", PING)
+        [descriptor] = fleet.descriptors()
+        has_reply.set()
+
+        async def is_still_open():
+            return fleet.descriptors() == [descriptor]
+
+        await poll_while(is_still_open)
+        return fleet.descriptors()
+
+    has_reply = threading.Event()
+    with Fake({PING: reset}) as fake:
+        assert use(work, at(fake.port)) == []

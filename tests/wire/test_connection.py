@@ -318,6 +318,14 @@ def test_the_lists_of_all_replies_to_a_request_share_one_limit():
         ask(fake.port, ("ACL", "LIST"), ("ACL", "LIST"))
 
 
+def test_each_request_has_a_limit_of_its_own():
+    async def ask_twice(fleet):
+        return [len(reply) for _ in range(2) for reply in await fleet.ask("a", ("ACL", "LIST"))]
+
+    with Fake({("ACL", "LIST"): b"*30001\r\n" + b":1\r\n" * 30001}) as fake:
+        assert use(ask_twice, at(fake.port)) == [30001, 30001]
+
+
 def test_a_request_has_the_highest_limits_of_its_commands_in_any_case():
     assert limits_for([("PING",), ("client", "list")]).size == 100 * MIB
     assert limits_for([("dump", "key"), ("CLIENT", "LIST")]).size == 1024 * MIB
