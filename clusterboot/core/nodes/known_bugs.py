@@ -70,8 +70,8 @@ EMPTY_STREAM_BLOCK = KnownBug("redis/redis#15808", redis=[((8, 8, 0), (8, 10, in
 # Targets check dumps during the run (`core/control/dump_checks`). Redis skips that check in an atomic move,
 # so slots are copied between such versions (`atomic_move_risk`).
 SHORTER_ELEMENTS = KnownBug(
-    "redis/redis#15151 and valkey-io/valkey#3601",
-    redis=[((8, 8, 0), (inf,))],
+    "redis/redis#15151, reverted by #16099, and valkey-io/valkey#3601",
+    redis=[((8, 8, 0), (8, 8, 4)), ((8, 10, 0), (8, 10, 3))],
     valkey=[((9, 1, 0), (9, 1, 2))],
 )
 

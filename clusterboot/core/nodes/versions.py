@@ -32,7 +32,7 @@ MoveMethod = Literal["atomic", "copy"]
 # as the next version. Its minor version is odd, or is 9 before a major release: 7.0-rc1 calls itself
 # 6.9.240.
 _REDIS_FORMATS = {
-    (8, 11): 16,
+    (8, 11): 17,
     (8, 9): 15,
     (8, 7): 14,
     (8, 5): 13,

@@ -32,7 +32,10 @@ def running(server):
         ("redis 8.6.2", "redis 8.6.2", 1, "xadd xdel", ""),
         ("redis 8.12.0", "redis 8.12.0", 1, "xadd xdel", ""),
         ("redis 8.8.0", "redis 8.10.2", 1, "xadd", ""),
-        ("redis 8.6.2", "redis 8.12.0", 1, "", "corrupt a stream"),
+        ("redis 8.6.2", "redis 8.12.0", 1, "", ""),
+        ("redis 8.6.2", "redis 8.10.3", 1, "", "corrupt a stream"),
+        ("redis 8.10.4", "redis 8.10.3", 1, "", "corrupt a stream"),
+        ("redis 8.8.4", "redis 8.12.0", 1, "", "corrupt a stream"),
     ],
 )
 def test_only_affected_versions_with_affected_data_are_at_risk(source, target, databases, used, harm):
@@ -42,7 +45,8 @@ def test_only_affected_versions_with_affected_data_are_at_risk(source, target, d
 
 def test_versions_store_long_elements_in_one_of_two_ways():
     longer = ["redis 6.2.14", "redis 8.6.7", "valkey 8.1.1", "valkey 9.0.9", "valkey 9.1.3"]
-    shorter = ["redis 8.8.0", "redis 10.0.0", "valkey 9.1.0", "valkey 9.1.2"]
+    longer += ["redis 8.8.5", "redis 8.10.4", "redis 8.12.0", "redis 10.0.0"]
+    shorter = ["redis 8.8.0", "redis 8.8.4", "redis 8.10.0", "redis 8.10.3", "valkey 9.1.0", "valkey 9.1.2"]
     for first in longer + shorter:
         for second in longer + shorter:
             expected = (first in longer) != (second in longer)

@@ -65,7 +65,7 @@ def documented_relation(source: View, target: View) -> str:
 
 
 def test_the_manual_says_yes_only_for_versions_that_can_share_a_cluster() -> None:
-    names = [f"redis {version}.7" for version in ("6.2", "7.0", "7.4", "8.2", "8.6", "8.10")]
+    names = [f"redis {version}" for version in ("6.2.7", "7.0.7", "7.4.7", "8.2.7", "8.6.7", "8.10.2")]
     views = [running(name) for name in (*names, "valkey 8.1.1", "valkey 9.1.2")]
     page = (ROOT / "docs/servers.md").read_text()
     table = page.partition("| from |")[2].partition("\n\n")[0]
@@ -198,7 +198,7 @@ def test_an_atomic_move_of_valkey_sends_commands_that_older_targets_accept() -> 
         *(("redis 3.0.7", 6), ("redis 4.0.14", 8), ("redis 6.0.20", 9), ("redis 6.9.240", 10)),
         *(("redis 7.2.4", 11), ("redis 7.4.1", 12), ("redis 7.9.240", 12), ("redis 8.4.0", 12)),
         *(("redis 3.2.13", 7), ("redis 8.5.240", 13), ("redis 8.8.1", 14), ("redis 8.10.3", 15)),
-        *(("redis 8.12.0", 16), ("valkey 7.2.5", 11), ("valkey 8.1.3", 11), ("valkey 9.0.0", 80)),
+        *(("redis 8.12.0", 17), ("valkey 7.2.5", 11), ("valkey 8.1.3", 11), ("valkey 9.0.0", 80)),
         *(("valkey 9.1.2", 80), ("valkey 9.2.0", 81), ("valkey 10.0.0", 82), ("valkey 10.1.0", 82)),
         *(("", None), ("redis 0.0.0", None), ("redis none", None), ("valkey 1.0.0", None)),
     ],
