@@ -235,7 +235,7 @@ def _result(
 async def _slots_handed_over(fleet: Asker, views: Views, until: float) -> Slots:
     """Return the slots that no node claimed in a look, but that a node serves now.
 
-    The nodes are not read at the same moment. In a failover or an atomic move, the new owner may be read just
+    The nodes are not read at the same moment. In a failover or a move, the new owner may be read just
     before it gets the slots, and the old owner just after it has lost them.
     """
     unclaimed = views.served_slots.complement()

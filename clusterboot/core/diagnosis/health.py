@@ -76,8 +76,7 @@ def service_of(
         return Service("ok", "a mesh without slots")
     misdirected = {node_id for view in views.values() for node_id in view.misdirected}
     serving = [view for view in views.primaries if view.state_ok and view.id not in misdirected]
-    # A slot that is moving may have no owner in this look, because the nodes are not read at the same moment.
-    served = union(view.me.slots | view.me.open_slots for view in serving)
+    served = union(view.me.slots for view in serving)
     missing = served.complement() - handed_over
     cause_by_id = {ids[name]: problem.cause for name, problem in away.items()}
     unserved = missing - _maybe_served(views, cause_by_id)

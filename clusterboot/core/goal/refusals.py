@@ -11,7 +11,7 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterator
 
 from clusterboot.base.command_lines import REBALANCE, TAKEOVER, call_line, config_set_lines
-from clusterboot.base.slots import NO_SLOTS, union
+from clusterboot.base.slots import NO_SLOTS, Slots
 from clusterboot.base.wording import count_of, join_few, join_words, with_verb
 from clusterboot.core.goal.primaries import (
     MIN_PRIMARIES,
@@ -20,15 +20,19 @@ from clusterboot.core.goal.primaries import (
     primaries_value,
 )
 from clusterboot.core.goal.situation import Situation
-from clusterboot.core.nodes.views import to_int
+from clusterboot.core.nodes.views import View, Views, to_int
 from clusterboot.core.plan.contents import no_stats_refusal, stats_on_value
 from clusterboot.core.plan.named_shards import with_fresh_shard_roles
+from clusterboot.core.plan.open_slots import open_slots
 from clusterboot.core.plan.placement import declared_primaries
 from clusterboot.core.plan.steps import connected_groups
 from clusterboot.core.safety.fence import fenced_problem, is_fenced
 from clusterboot.core.safety.separate_clusters import join_refusals, outranked_owner_refusals
 from clusterboot.errors import SKIP_REST, Lasting, Problem, refusal
 from clusterboot.topology import Topology
+
+# Since this version, a node accepts any new owner of a slot whose former owner has stopped claiming it.
+_NOTICES_DROPPED_SLOTS_SINCE = (7, 0, 13)
 
 
 def topology_refusals(situation: Situation) -> tuple[tuple[Problem, ...], frozenset[Problem]]:
@@ -110,13 +114,14 @@ def _busy_slots(situation: Situation) -> Iterator[Problem]:
 
     Nodes announce only the slots that they own. So if an owner runs DELSLOTS, the other nodes never learn
     that it gave up the slots. They reject ADDSLOTS (`Slot N is already busy`) until they also get a DELSLOTS.
+    A move that is killed at the wrong moment has the same effect (`resize/moves/claims`).
+
     This rule does not apply to --rebalance, which assigns the slots to the node that has their keys.
     """
     if situation.rebalance:
         return
     views = situation.views
-    # Ignore moving slots. Nodes are not read at the same moment, so such a slot may appear to have no owner.
-    moving = union(view.me.open_slots for view in views.values())
+    moving = open_slots(views)
     for name, view in views.items():
         missing = situation.target.places[name].slots - view.me.slots
         if not missing:
@@ -125,21 +130,41 @@ def _busy_slots(situation: Situation) -> Iterator[Problem]:
             owner = views.name_by_id.get(peer.id)
             if peer.myself or owner is None:
                 continue  # preflight refuses nodes outside the topology
-            listed_under_owner = peer.slots & missing
-            busy = listed_under_owner - views[owner].me.slots - moving
-            if not busy:
-                continue
-            reporters = [other for other, line in views.lines_about(peer.id).items() if line.slots & busy]
-            hint = f"clear them with CLUSTER DELSLOTS on {join_words(reporters)}, then retry"
-            # Suggest ADDSLOTS on the former owner only if it does not list the slots under another node.
-            # Otherwise, the former owner would also reject the slots as busy.
-            if not any(line.slots & busy for line in views[owner].peers):
-                hint = f"assign them to {owner} again with CLUSTER ADDSLOTS, or {hint}"
-            message = (
-                f"{name} should own {busy.phrase}, but would reject them as busy. It still lists them "
-                f"under {owner}, which no longer owns them (compare CLUSTER NODES on both)."
-            )
-            yield refusal("slots-held", message, name, peer=owner, hint=hint)
+            busy = (peer.slots & missing) - views[owner].me.slots
+            if busy & moving:
+                yield _unclaimed_slots_refusal(busy & moving, views)
+            if busy - moving:
+                yield _held_slots_refusal(busy - moving, name, views[owner], views)
+
+
+def _unclaimed_slots_refusal(slots: Slots, views: Views) -> Problem:
+    """Return the refusal for open slots that their source has given up, and their target has not claimed."""
+    names = [view.name for view in views.primaries if view.me.open_slots & slots]
+    message = f"no node serves {slots.phrase}, because a move to or from {join_few(names)} was interrupted."
+    hint = f"run '{REBALANCE}', which finishes the move"
+    consequences = frozenset({"slots-missing", "roles-disagree", "slots-open"})
+    return refusal("slots-open", message, names[0], hint=hint, commands=(REBALANCE,), hides=consequences)
+
+
+def _held_slots_refusal(slots: Slots, name: str, former: View, views: Views) -> Problem:
+    """Return the refusal for slots that the node `name` still lists under their `former` owner."""
+    listers = [other for other, line in views.lines_about(former.id).items() if line.slots & slots]
+    to_clear = [other for other in listers if _needs_delslots(views[other])]
+    hint = f"clear them with CLUSTER DELSLOTS on {join_words(to_clear)}, then retry"
+    # Suggest ADDSLOTS on the former owner only if it does not list the slots under another node. Otherwise,
+    # the former owner would also reject the slots as busy.
+    if not any(line.slots & slots for line in former.peers):
+        hint = f"assign them to {former.name} again with CLUSTER ADDSLOTS, or {hint}"
+    message = (
+        f"{name} should own {slots.phrase}, but would reject them as busy. It still lists them "
+        f"under {former.name}, which no longer owns them (compare CLUSTER NODES on both)."
+    )
+    return refusal("slots-held", message, name, peer=former.name, hint=hint)
+
+
+def _needs_delslots(view: View) -> bool:
+    """Whether a node must be told that slots have no owner. Newer Valkey rejects that on a replica."""
+    return not view.me.is_replica or view.version < _NOTICES_DROPPED_SLOTS_SINCE
 
 
 def _keys_without_slots(situation: Situation) -> Iterator[Problem]:

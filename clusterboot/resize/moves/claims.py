@@ -15,6 +15,7 @@ third primary, the source gives up one slot of the move before the target claims
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, suppress
 from math import inf
@@ -22,16 +23,30 @@ from math import inf
 from clusterboot.base.addresses import is_ip_address
 from clusterboot.base.slots import Slots
 from clusterboot.core.control.replica_wait import node_changed_error
+from clusterboot.core.keys.node_keys import setslot_commands
 from clusterboot.core.nodes.parsing import parse_fields, unanswered_pings
 from clusterboot.core.nodes.views import View, Views
 from clusterboot.errors import NodeFailed
 from clusterboot.resize.moves.slot_owners import GOSSIP_SECONDS, read_peers, send_setslot
-from clusterboot.wire.ask import CLUSTER_INFO, CLUSTER_NODES, Asker, as_text, ask_or_raise, now, poll_while
+from clusterboot.wire.ask import (
+    ANSWER_SECONDS,
+    CLUSTER_INFO,
+    CLUSTER_NODES,
+    Asker,
+    as_text,
+    ask_or_raise,
+    finish_tasks,
+    now,
+    poll_while,
+    with_distance,
+)
 
 # Seconds to wait before a node is asked to send its slot claims again.
 _RESEND_SECONDS = 0.2
 # Seconds between polls that check whether the claims have arrived.
 _POLL_SECONDS = 0.02
+# Max seconds for which `give_up_first` leaves a slot unserved. That allows for one lost packet on the bus.
+_UNSERVED_SECONDS = 3.0
 _MEETS_RECEIVED = "cluster_stats_messages_meet_received"
 
 KeepIdle = Callable[[str], AbstractAsyncContextManager[None]]
@@ -62,12 +77,38 @@ async def clear_stale_flags(
     return bool(common)
 
 
-async def give_up_first(fleet: Asker, source: View, target: View, slots: Slots) -> None:
-    """Make `target` clear its flags on `source`'s other slots, by having `source` give up `slots`.
+async def give_up_first(
+    fleet: Asker, source: View, target: View, slots: Slots, claim: Callable[[], Awaitable[None]]
+) -> None:
+    """Make `target` clear its flags on `source`'s other slots: `source` gives up `slots` before `claim` runs.
 
-    All their keys must be on `target`, which must claim them right afterward. Until then, for about 0.1 s,
-    the two nodes redirect requests for them to each other. Their own flags end up set, so this also waits
-    until no older claim is on its way. Raises NodeFailed if `target` does not hear from `source`.
+    All their keys must be on `target`. Until the claim, for about 0.1 s, the two nodes redirect requests for
+    them to each other. If `target` does not hear from `source`, this opens the slots again and raises
+    NodeFailed. Even a run that is stopping waits for one of the two outcomes.
+    """
+
+    async def hand_over() -> None:
+        try:
+            await send_setslot(fleet, source, slots, "NODE", target.id)
+            await _wait_for_new_claims(fleet, source, target)
+        except (NodeFailed, asyncio.CancelledError):
+            await _take_back(fleet, source, target, slots)
+            raise
+        # From here on, taking the slots back would trigger the bug, because the target may have claimed them.
+        await claim()
+
+    handing_over = asyncio.ensure_future(hand_over())
+    try:
+        await asyncio.shield(handing_over)
+    except asyncio.CancelledError:
+        await finish_tasks([handing_over], with_distance(fleet, _UNSERVED_SECONDS + ANSWER_SECONDS))
+        raise
+
+
+async def _wait_for_new_claims(fleet: Asker, source: View, target: View) -> None:
+    """Wait until `target` has the current claims of `source`, and no older claim is on its way.
+
+    The flags of the slots that `source` has given up are then set, so an older claim would trigger the bug.
     """
 
     async def read_bus() -> tuple[str | None, int | None]:
@@ -81,16 +122,17 @@ async def give_up_first(fleet: Asker, source: View, target: View, slots: Slots) 
         meets, ping = await read_bus()
         return meets != old_meets and (ping is None or ping != old_ping)
 
-    await send_setslot(fleet, source, slots, "NODE", target.id)
-    try:
-        old_meets, old_ping = await read_bus()
-        await _send_claims(fleet, senders=[source], receiver=target, heard=heard)
-    except NodeFailed:
-        # Open the slots again, so that clients can use them. If that fails too, a later run finishes them.
-        with suppress(NodeFailed):
-            await send_setslot(fleet, source, slots, "NODE", source.id)
-            await send_setslot(fleet, source, slots, "MIGRATING", target.id)
-        raise
+    old_meets, old_ping = await read_bus()
+    seconds = with_distance(fleet, _UNSERVED_SECONDS)
+    await _send_claims(fleet, senders=[source], receiver=target, heard=heard, seconds=seconds)
+
+
+async def _take_back(fleet: Asker, source: View, target: View, slots: Slots) -> None:
+    """Open the slots again, so that clients can use them. If that fails, a later run finishes them."""
+    # Send one packet. Between the two commands, the source would serve the slots without their keys.
+    commands = [*setslot_commands(slots, "NODE", source.id), *setslot_commands(slots, "MIGRATING", target.id)]
+    with suppress(NodeFailed):
+        await fleet.ask(source.name, *commands)
 
 
 async def _reclaim_slot(fleet: Asker, source: View, target: View, third: View, slot: int) -> None:
@@ -109,19 +151,24 @@ async def _reclaim_slot(fleet: Asker, source: View, target: View, third: View, s
         return slot in await _common_slots(fleet, source, target)
 
     # Then make the target list the slot under the third primary, and have the source claim it back.
-    await send_setslot(fleet, target, [slot], "NODE", third.id)
     try:
+        await send_setslot(fleet, target, [slot], "NODE", third.id)
         # The third primary sends its claims too, to show that they omit the slot. The target then accepts the
         # source's claim even if the third primary has the higher epoch.
         await _send_claims(fleet, senders=[third, source], receiver=target, heard=slot_returned)
-    except NodeFailed:
+    except (NodeFailed, asyncio.CancelledError):
         # Undo the SETSLOT above, or the target would keep listing the slot under the third primary.
-        await send_setslot(fleet, target, [slot], "NODE", source.id)
+        with suppress(NodeFailed):
+            await ask_or_raise(fleet, target.name, *setslot_commands([slot], "NODE", source.id))
         raise
 
 
 async def _send_claims(
-    fleet: Asker, senders: Sequence[View], receiver: View, heard: Callable[[], Awaitable[bool]]
+    fleet: Asker,
+    senders: Sequence[View],
+    receiver: View,
+    heard: Callable[[], Awaitable[bool]],
+    seconds: float = GOSSIP_SECONDS,
 ) -> None:
     """Have `senders` send their slot claims to `receiver` until `heard()` is true, or raise NodeFailed."""
     sent_at = -inf  # nothing has been sent yet, so the first poll may send at once
@@ -137,7 +184,7 @@ async def _send_claims(
                 await send_meet(fleet, sender, receiver)
         return True
 
-    unheard = await poll_while(resend_if_unheard, seconds=GOSSIP_SECONDS, pause=_POLL_SECONDS)
+    unheard = await poll_while(resend_if_unheard, seconds=seconds, pause=_POLL_SECONDS)
     if unheard:
         last_sender = senders[-1]
         raise node_changed_error(last_sender, f"{receiver.name} does not hear from it")

@@ -14,6 +14,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import ClassVar
 
 from clusterboot.base.slots import Slots
@@ -81,9 +82,11 @@ class WindowCopy:
         if done:
             # `_move_keys` has ended with the `look` that `confirm` needs.
             await self._handover.confirm(done)
+            claim = partial(self._handover.finish, done)
             if source_first:
-                await give_up_first(self._fleet, self._source, self._target, done)
-            await self._handover.finish(done)
+                await give_up_first(self._fleet, self._source, self._target, done, claim)
+            else:
+                await claim()
         if problem := self._losses.memory_problem:
             raise NodeFailed(problem)
 

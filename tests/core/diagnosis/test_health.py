@@ -14,7 +14,7 @@ from clusterboot.errors import Kind, Lasting, Urgency, node_problem, not_ready, 
 from clusterboot.render import check
 from tests.core.goal.live_clusters import add, running
 from tests.harness.problem_cases import codes_of
-from tests.models.world import node, topology
+from tests.models.world import node, slots, topology
 
 SERVED = Service("ok", "all slots served")
 
@@ -53,6 +53,17 @@ def test_only_a_primary_that_cannot_serve_is_an_outage(away, code, seen, level):
 
 def test_an_outage_names_its_slots_and_their_owner():
     assert service(running(3, 1), ["p2", "p3-1"]) == Service("critical", "5,462 slots not served", ["p2"])
+
+
+def test_an_open_slot_is_served_only_if_a_node_claims_it():
+    world = running(3, 0)
+    world["p1"].slots -= slots("0")
+    views = world.views()
+    target = views["p2"].me._replace(importing=((0, world["p1"].id),))
+    views["p2"] = replace(views["p2"], peers=(target, *views["p2"].peers[1:]))
+    serving = Views({name: replace(view, cluster={"cluster_state": "ok"}) for name, view in views.items()})
+    assert service_of(serving, {}, serving.id_by_name, mesh_only=False).summary == "1 slot not served"
+    assert service_of(serving, {}, serving.id_by_name, slots("0"), mesh_only=False) == SERVED
 
 
 def test_a_dead_primary_is_no_outage_once_its_replica_has_taken_over():

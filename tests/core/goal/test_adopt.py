@@ -177,7 +177,7 @@ def test_a_node_that_imports_its_first_slots_does_not_become_a_replica() -> None
     assert str(refusals[0].hint).startswith("wait for the move to finish")
 
 
-def test_slots_that_their_owner_has_lost_are_refused_unless_another_node_imports_them() -> None:
+def test_slots_that_their_owner_has_lost_are_refused() -> None:
     world = build(THREE, "b:5461-10922 c:10923-16383", "abc")
     views = world.views()
     old = views["b"].me._replace(slots=slots("0-10922"), flags=frozenset({"master"}))
@@ -190,11 +190,27 @@ def test_slots_that_their_owner_has_lost_are_refused_unless_another_node_imports
     moved = replace(views["b"], peers=(*views["b"].peers, stranger(1, slots=old.slots)))
     refusals = adopt_cluster(THREE, Views({**views, "b": moved})).refusals
     assert [refusal.hint for refusal in refusals if refusal.code == "slots-held"] == [clear]
-    for imported, count in ((5460, 1), (5461, 0)):
-        me = views["c"].me._replace(importing=tuple((slot, "x") for slot in range(imported)))
-        views["c"] = replace(views["c"], peers=(me, *views["c"].peers[1:]))
-        refusals = adopt_cluster(THREE, views).refusals
-        assert ["should own slot 5460," in refusal.message for refusal in refusals] == [True] * count
+    me = views["c"].me._replace(importing=tuple((slot, "x") for slot in range(5460)))
+    importing = replace(views["c"], peers=(me, *views["c"].peers[1:]))
+    adopted = adopt_cluster(THREE, views.with_views({"c": importing}))
+    unclaimed, held = adopted.refusals
+    assert unclaimed.message == "no node serves slots 0-5459, because a move to or from c was interrupted."
+    assert unclaimed.commands == ("clusterboot up TOPOLOGY --rebalance",)
+    assert "should own slot 5460," in held.message
+    assert unclaimed in adopted.unconfirmed, "a running move looks the same for a moment"
+
+
+@pytest.mark.parametrize(("version", "named"), [("7.0.15", "a"), ("6.2.14", "a and d")])
+def test_only_an_old_replica_is_told_to_delete_slots(version, named):
+    world = build(SIX, "b:5461-10922 c:10923-16383 d>a e>b f>c", "abcdef")
+    world["d"].info["redis_version"] = version
+    views = world.views()
+    outdated = world.peer("b", "a")._replace(slots=slots("0-10922"))
+    for name in "ad":
+        peers = tuple(outdated if peer.id == outdated.id else peer for peer in views[name].peers)
+        views[name] = replace(views[name], peers=peers)
+    [refusal] = adopt_cluster(SIX, views).refusals
+    assert refusal.hint.endswith(f"CLUSTER DELSLOTS on {named}, then retry")
 
 
 def test_busy_slots_are_refused_on_a_node_that_is_listed_after_complete_primaries() -> None:

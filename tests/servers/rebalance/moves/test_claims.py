@@ -16,7 +16,7 @@ from tests.harness import shards
 from tests.harness.asking import with_views
 from tests.harness.distance import Distance
 from tests.servers.conftest import Start, Take
-from tests.servers.pool import Nodes, up_with_signal
+from tests.servers.pool import Nodes, problems, run, up_with_signal
 from tests.servers.trio import fill, layout
 
 SLOT = 16_000
@@ -133,5 +133,7 @@ def test_a_run_that_is_killed_after_the_source_has_given_up_its_slot_is_finished
     file = layout(two, "0-8", "9-16383")
     assert up_with_signal(file, "CLUSTER MEET", "answered", "--rebalance").exit < 0
     assert two.why_not_ready() is not None
-    two.up(file, "--rebalance")
+    assert run("status", file, "--check", exit=2).out.startswith("CRITICAL: 1 slot not served;")
+    [refusal] = problems(two.up(file, "-o", "json", exit=3))
+    two.obey(file, refusal)
     assert (two.why_not_ready(), two.ok(1, "DBSIZE")) == (None, keys)
