@@ -43,7 +43,7 @@ _REPLAY_RULES = ("+@list", "+@set", "+@hash", "+@sortedset", "+@stream", "+@bitm
 _TABLE = {
     "CONNECT": _PUBLIC,  # not a real command; the log uses this name for opening a connection
     "PING, INFO, ROLE, DBSIZE, SELECT, FLUSHALL, CLIENT GETNAME, CLIENT KILL": _PUBLIC,
-    "SAVE, BGSAVE, BGREWRITEAOF, LASTSAVE": _PUBLIC,
+    "SAVE, BGSAVE, BGREWRITEAOF, LASTSAVE, PFSELFTEST": _PUBLIC,
     "ASKING, READONLY, MULTI, CLUSTER MYID, CLUSTER GETSLOTMIGRATIONS": Spec("all", probe=""),
     "EXEC": Spec("command", probe=""),
     "CLUSTER INFO, CLUSTER NODES, CLUSTER LINKS, CLUSTER SLOTS, CLUSTER COUNTKEYSINSLOT, WAIT": _PUBLIC,

@@ -20,7 +20,7 @@ _NON_DATA_COMMANDS = {
     "null", "auth", "hello", "ping", "echo", "select", "readonly", "readwrite", "reset", "quit", "time",
     "info", "role", "dbsize", "lastsave", "slowlog", "commandlog", "latency", "memory", "monitor",
     "acl", "client", "cluster", "command", "config", "debug", "function", "module", "pubsub", "script",
-    "replconf", "psync", "sync", "save", "bgsave", "bgrewriteaof",
+    "replconf", "psync", "sync", "save", "bgsave", "bgrewriteaof", "pfselftest",
 }  # fmt: skip
 # The flags in CLIENT LIST for a primary, a replica and MONITOR.
 _NOT_APPLICATION_FLAGS = {"M", "S", "O"}

@@ -32,15 +32,16 @@ from clusterboot.wire.replies import Rejected, raise_errors
 _AOF_BUFFER_SECONDS = 2.5
 
 
+async def failing_disks(fleet: Asker, nodes: Iterable[View]) -> list[Persistence]:
+    """Return the disks of the nodes that have save points and no AOF, and whose last save has failed."""
+    failed = [view for view in nodes if shows_failure(view.info, "rdb_last_bgsave_status")]
+    disks = [await read_persistence(fleet, view) for view in failed]
+    return [disk for disk in disks if disk.needs_bgsave]
+
+
 async def failed_save_refusals(fleet: Asker, nodes: Iterable[View]) -> list[Problem]:
     """Return a refusal for each of these nodes that would have to save, but whose last save has failed."""
-    refusals = []
-    for view in nodes:
-        if shows_failure(view.info, "rdb_last_bgsave_status"):
-            disk = await read_persistence(fleet, view)
-            if disk.needs_bgsave:
-                refusals.append(unsaved_keys.failed_save_refusal(disk))
-    return refusals
+    return [unsaved_keys.failed_save_refusal(disk) for disk in await failing_disks(fleet, nodes)]
 
 
 class Saver:

@@ -8,7 +8,7 @@ from clusterboot.base.command_lines import call_line
 from clusterboot.base.wording import inflect, join_few, join_words, with_verb
 from clusterboot.core.nodes.data_files import STOP_WRITES, Persistence, with_admin_commands
 from clusterboot.core.nodes.replication_history import was_promoted
-from clusterboot.core.nodes.views import View, Views
+from clusterboot.core.nodes.views import View, Views, to_int
 from clusterboot.errors import Exit, Kind, Lasting, Problem, node_problem, warning
 from clusterboot.topology import Tls
 
@@ -99,19 +99,37 @@ def unchecked_disks_warning(names: Sequence[str]) -> Problem:
     return problem.with_hint(hint, commands=problem.commands)
 
 
+def unsaved_source_warning(names: Sequence[str]) -> Problem:
+    """Return the warning for nodes whose files still have keys that they have sent, because a save failed."""
+    message = f"a crash of {join_few(names)} may bring back keys that have moved away, because a save failed."
+    lines = tuple(call_line([name], "BGSAVE SCHEDULE") for name in names)
+    hint = "fix the cause in the log, usually a full disk. Then save, on one node per host at a time:"
+    return warning("disk-outdated", message, names[0], hint=hint, commands=lines, kind=Kind.KEYS_AT_RISK)
+
+
 def restarted_from_dump(before: View, views: Views) -> bool:
     """Return whether a node has restarted without an AOF since `before`, and serves the data it had saved."""
     after = views.get(before.name)
-    if after is None or after.run_id == before.run_id:
+    return after is not None and after.run_id != before.run_id and serves_its_dump(after, views)
+
+
+def serves_its_dump(view: View, views: Views) -> bool:
+    """Return whether a node's shard has only the data of the node's dump.rdb, if the node has restarted."""
+    if view.info.get("aof_enabled") == "1":
         return False
-    if after.info.get("aof_enabled") == "1":
-        return False
-    if after.me.is_replica or was_promoted(after):
+    if view.me.is_replica or was_promoted(view):
         return False
     # If a replica has taken over, the node will soon notice, and sync from the new primary.
-    others = (view for view in views.primaries if view is not after)
-    replaced = any(view.me.slots & after.me.slots for view in others)
+    others = (other for other in views.primaries if other is not view)
+    replaced = any(other.me.slots & view.me.slots for other in others)
     return not replaced
+
+
+def started_since_save(view: View, source: View) -> bool:
+    """Return whether a node has started since `source` last saved or started. Their clocks may differ."""
+    clock = to_int(source.info.get("server_time_usec", "")) // 10**6
+    age_of_file = clock - to_int(source.info.get("rdb_last_save_time", ""))
+    return 0 <= view.uptime <= age_of_file + 1  # allow one second for rounding
 
 
 def moved_keys_lost_problem(name: str, sources: Sequence[str]) -> Problem:

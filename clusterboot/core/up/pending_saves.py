@@ -1,6 +1,8 @@
 """Tracks which nodes of a rebalance have yet to save their keys to disk, and makes those nodes save.
 
-If a shard has received keys, its nodes save after the last move, and the sources may have to save after them.
+If a shard has received keys, its nodes save after the last move. The sources' shards save after them. If an
+earlier run has left any mark (`control/save_marks`), every serving shard may have received keys.
+
 Some steps give up a copy of the keys. Before such a step, the nodes that keep the keys must save. These nodes
 are the keepers (`plan/keepers`). Each node saves once, unless it receives or sends more keys.
 """
@@ -8,24 +10,30 @@ are the keepers (`plan/keepers`). Each node saves once, unless it receives or se
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
+from contextlib import suppress
 from functools import partial
+from typing import NoReturn
 
+from clusterboot.base.causes import Cause
 from clusterboot.base.wording import join_few
-from clusterboot.core.control.on_disk import Saver
+from clusterboot.core.control.on_disk import Saver, failing_disks
+from clusterboot.core.control.save_marks import Mark, Marks, add_marks, clear_marks, marks_for, read_marks
 from clusterboot.core.control.write_disks import read_persistence
 from clusterboot.core.diagnosis.reasons import not_rebalanced_problem
 from clusterboot.core.goal.examine import Goal
 from clusterboot.core.nodes.views import View, Views
-from clusterboot.core.plan.keepers import keepers
+from clusterboot.core.plan.keepers import keepers, serving_nodes
 from clusterboot.core.plan.steps import Step
 from clusterboot.core.safety.unsaved_keys import (
     moved_keys_lost_problem,
     restarted_from_dump,
     stopped_early_warning,
+    unsaved_source_warning,
 )
+from clusterboot.core.up.earlier_moves import lost_key_problems
 from clusterboot.core.up.run import Run, Work, poll_goal
-from clusterboot.errors import Lasting, NodeFailed, raise_problems
+from clusterboot.errors import Lasting, NodeFailed, Problem
 from clusterboot.wire.ask import with_distance
 
 # Max times that saves are repeated because a node was lost or changed its role.
@@ -37,24 +45,67 @@ _LAST_LOOK_SECONDS = 0.5
 async def save_keepers(run: Run, goal: Goal) -> Goal:
     """Make the plan's keepers save, in a run without --rebalance. Returns the next goal."""
     saves = PendingSaves(run)
-    while work := saves.work_before(goal.plan.steps, goal.views):
+    while work := saves.work_at_start() or saves.work_before(goal.plan.steps, goal.views):
         goal = await work(goal)
     return goal
 
 
 class PendingSaves:
-    """The saves of one run."""
+    """The saves of one run. `earlier_marks` has the marks that it found at its start, once they are read."""
 
     def __init__(self, run: Run) -> None:
         self._run = run
         self._saver = Saver(run.fleet, run.report, run.warn)
+        self.earlier_marks: Marks | None = None
+        self._has_set_marks = False
         # All nodes that have received keys, whether from a move or by syncing with a new primary.
         self._receivers: set[str] = set()
         # The receivers whose keys came from a move, so that no other shard has those keys. Each view is from
         # the time of the move.
         self._targets: dict[str, View] = {}
         self._moves: set[tuple[str, str]] = set()  # source and target
+        self._unable_sources: set[str] = set()  # they cannot save, and a warning has named them
         self._retries = 0
+
+    def work_at_start(self) -> Work | None:
+        """Return the work that takes over the saves of an earlier run, or None once that is done."""
+        return self._resume if self.earlier_marks is None else None
+
+    async def _resume(self, goal: Goal) -> Goal:
+        """Read the marks. Raises NodeFailed if moved keys may have been lost since they were set."""
+        run = self._run
+        views = goal.views
+        try:
+            marks = await read_marks(run.fleet, views)
+            if marks and run.lock is None:
+                await run.acquire_lock(views)  # the run that has set them may still be active
+                return await poll_goal(run)  # or may have just finished, so read them again
+            problems = await lost_key_problems(run.fleet, marks, views)
+        except NodeFailed as failed:
+            if failed.problems[0].cause not in Cause.MAY_CLEAR:
+                raise
+            return await poll_goal(run)
+        self.earlier_marks = marks
+        if problems:
+            await self._stop_once(problems)
+        for name in self._marked(Mark.RECEIVED_KEYS):
+            self._targets[name] = views[name]
+            self.note_received(name)
+        return goal
+
+    def _marked(self, mark: Mark) -> set[str]:
+        """Return the nodes on which an earlier run has left this mark."""
+        return {name for name, found in (self.earlier_marks or {}).items() if mark in found}
+
+    async def set_marks(self, moves: Iterable[tuple[str, str]], views: Views) -> None:
+        """Mark the nodes for moves from these sources to these targets. Raises NodeFailed."""
+        self._has_set_marks = True
+        await add_marks(self._run.fleet, marks_for(moves, views))
+
+    async def clear_marks(self, views: Views) -> None:
+        """Clear all marks, once the nodes' files are up to date. Raises NodeFailed."""
+        if self._has_set_marks or self.earlier_marks:
+            await clear_marks(self._run.fleet, views)
 
     def note_move(self, source: View, target: View) -> None:
         """Record that keys are about to go from one primary to another, and thus to the target's replicas."""
@@ -67,9 +118,8 @@ class PendingSaves:
                 self._targets[name] = views[name]
             self.note_received(name)
         for name in views.shard_of(views[source.name]) & self._saver.done:
-            if not views[name].deletes_unowned_keys:  # its last save has the keys that are about to leave
-                self._saver.done.remove(name)
-                self._targets.pop(name, None)  # whatever it has received is on disk
+            self._saver.done.remove(name)  # its last save has the keys that are about to leave
+            self._targets.pop(name, None)  # whatever it has received is on disk
 
     def note_received(self, name: str) -> None:
         """Record that a node receives keys, and therefore has to save."""
@@ -83,8 +133,17 @@ class PendingSaves:
 
     @property
     def sources(self) -> set[str]:
-        """The primaries that have sent keys."""
-        return {source for source, _ in self._moves}
+        """The primaries that have sent keys in this run, and the nodes that are marked as sources."""
+        return {source for source, _ in self._moves} | self._marked(Mark.SENT_KEYS)
+
+    def all_but_sources(self, views: Views) -> set[str]:
+        """Return the serving nodes outside the sources' shards."""
+        return serving_nodes(views) - _shards_of(self.sources, views)
+
+    def _possible_receivers(self, views: Views) -> set[str]:
+        if self.earlier_marks:  # a target may have lost its mark
+            return self._receivers | self.all_but_sources(views)
+        return self._receivers
 
     def work_before(self, steps: Sequence[Step], views: Views) -> Work | None:
         """Return the work that makes the keepers for `steps` save, or None if no keeper has to."""
@@ -93,17 +152,31 @@ class PendingSaves:
             return None
         # Include the receivers, so that they can save first. A keeper may be the source of a move, and its
         # old file may be the only file that has the moved keys.
-        return self.work_for(keeper_names | self._receivers, views)
+        return self.work_for(keeper_names | self._possible_receivers(views), views)
 
     def work_after_moves(self, views: Views) -> Work | None:
         """Return the work that makes all receivers of keys save, or None if they have saved."""
-        return self.work_for(self._receivers, views)
+        return self.work_for(self._possible_receivers(views), views)
 
     def work_for(self, names: Collection[str], views: Views) -> Work | None:
         """Return the work that makes these nodes save, or None if they have saved."""
         if not self._unsaved(names, views):
             return None
-        return partial(self._save_and_look, names)
+        return partial(self._save_and_look, partial(self._save, names))
+
+    def work_for_sources(self, views: Views) -> Work | None:
+        """Return the work that makes the sources' shards save, or None if that is done. It must come last.
+
+        After a crash, they would load the keys that they have sent. A merge would then bring those keys back,
+        even if clients have deleted them since. Newer servers drop such keys, but only if they start as a
+        primary (verifyClusterConfigWithData), and any node may be a replica by then.
+        """
+        serving = _shards_of(self.sources, views) & serving_nodes(views)
+        with_dump = {name for name in serving if views[name].info.get("aof_enabled") != "1"}
+        names = with_dump - self._unable_sources
+        if not self._unsaved(names, views):
+            return None
+        return partial(self._save_and_look, partial(self._save_sources, names))
 
     def _unsaved(self, names: Collection[str], views: Views) -> list[View]:
         """Return the nodes in `names` that have yet to save.
@@ -114,18 +187,18 @@ class PendingSaves:
         candidates = views.only(names)
         return [view for name, view in candidates.items() if view.in_sync and name not in skipped]
 
-    async def _save_and_look(self, names: Collection[str], goal: Goal) -> Goal:
-        """Make the nodes save, and return the next goal.
+    async def _save_and_look(self, save: Callable[[Views], Awaitable[bool]], goal: Goal) -> Goal:
+        """Run `save`, and return the next goal.
 
         If a node is lost, this waits for that node and leaves the remaining saves to the next call.
         """
-        self.check_targets(goal.views)
+        if stop := self.work_after_loss(goal.views):
+            return await stop(goal)
         try:
-            any_has_files = await self._save(names, goal.views)
+            any_has_files = await save(goal.views)
         except NodeFailed as failed:
             self._retries += 1
-            must_fix = [problem for problem in failed.problems if problem.lasting is Lasting.UNTIL_FIXED]
-            if must_fix:
+            if must_fix := _lasting_problems(failed):
                 advised = [problem.with_remarks("then rerun the same command") for problem in must_fix]
                 raise NodeFailed(*advised) from failed
             if self._retries > _MAX_RETRIES:
@@ -155,22 +228,39 @@ class PendingSaves:
         rebalance.unfinished = None
         return True
 
+    async def _save_sources(self, names: set[str], views: Views) -> bool:
+        """Like `_save`, but only warn about nodes that cannot save. The moved keys are safe by now."""
+        failing = await failing_disks(self._run.fleet, self._unsaved(names, views))
+        unable = {disk.view.name for disk in failing}
+        try:
+            any_has_files = await self._save(names - unable, views)
+        except NodeFailed as failed:
+            if not _lasting_problems(failed):
+                raise
+            self._run.rebalance.unfinished = None
+            unable = {view.name for view in self._unsaved(names, views)}
+            any_has_files = True
+        if unable:
+            self._unable_sources |= unable
+            self._run.warn([unsaved_source_warning(sorted(unable))])
+        return any_has_files
+
     def _first_to_save(self, names: Collection[str], views: Views) -> list[str]:
         """Return the nodes in `names` that may save now.
 
         A source's shard waits until the source's targets have saved, because a save drops the moved keys from
-        that shard's files.
+        that shard's files. An earlier run's sources wait for all other nodes.
         """
-        waiting: set[str] = set()
-        for source, target in self._moves:
-            if target in names and source in views:
-                waiting |= views.shard_of(views[source])
+        waiting = _shards_of({source for source, target in self._moves if target in names}, views)
+        earlier_sources = _shards_of(self._marked(Mark.SENT_KEYS), views)
+        if not earlier_sources.issuperset(names):
+            waiting |= earlier_sources
         first = [name for name in names if name not in waiting]
         # If keys have moved in a circle, all nodes would wait for each other. Then let all of them save.
         return first or list(names)
 
-    def check_targets(self, views: Views) -> None:
-        """Raise NodeFailed if a target has lost the moved keys in a restart.
+    def work_after_loss(self, views: Views) -> Work | None:
+        """Return the work that stops the run if a target has lost the moved keys in a restart, or else None.
 
         In that case, the sources' files must not be overwritten, because they may still have those keys.
         """
@@ -179,7 +269,17 @@ class PendingSaves:
             if name not in self._saver.done and restarted_from_dump(view_at_move, views):
                 sources = self._sources_of(view_at_move, views)
                 problems.append(moved_keys_lost_problem(view_at_move.name, sources))
-        raise_problems(problems)
+        if not problems:
+            return None
+        return lambda goal: self._stop_once(problems)
+
+    async def _stop_once(self, problems: Sequence[Problem]) -> NoReturn:
+        """Raise the problems of restarted nodes. Mark those nodes again, so that the rerun continues."""
+        restarted = {problem.node: Mark.MOVE_BEGUN for problem in problems if problem.node}
+        with suppress(NodeFailed):
+            # Repeat the earlier marks, because those in the former counter would no longer be read.
+            await add_marks(self._run.fleet, {**(self.earlier_marks or {}), **restarted})
+        raise NodeFailed(*problems)
 
     def _sources_of(self, target: View, views: Views) -> list[str]:
         """Return the primaries that have sent keys to a target's shard, or all sources if that is unknown."""
@@ -208,3 +308,13 @@ class PendingSaves:
             return False  # the run's error names a node that does not answer
         has_keys_to_save = disk.needs_bgsave and disk.view.key_count > 0
         return has_keys_to_save and target.name not in self._saver.failed
+
+
+def _shards_of(names: Collection[str], views: Views) -> set[str]:
+    """Return all nodes in the shards of these nodes."""
+    primaries = {views.primary_of(view).name for view in views.only(names).values()}
+    return {name for name, view in views.items() if views.primary_of(view).name in primaries}
+
+
+def _lasting_problems(failed: NodeFailed) -> list[Problem]:
+    return [problem for problem in failed.problems if problem.lasting is Lasting.UNTIL_FIXED]

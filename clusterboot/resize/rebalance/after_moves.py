@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 
 from clusterboot.base.causes import Cause
 from clusterboot.core.control.write_disks import persist, read_persistence
@@ -17,7 +17,6 @@ from clusterboot.core.up.pending_saves import PendingSaves
 from clusterboot.core.up.run import Run, poll_goal
 from clusterboot.errors import NodeFailed
 from clusterboot.events import Note
-from clusterboot.resize.rebalance.save_marks import Mark, clear_marks, read_marks
 from clusterboot.wire.ask import Asker, now
 from clusterboot.wire.replies import Rejected
 
@@ -51,29 +50,25 @@ class DiskUpdate:
         If a node is lost, this waits for that node, and the update stays `due`.
         """
         run = self._run
+        saves = self._saves
         views = goal.views
         start = now()
         try:
-            marks = await read_marks(run.fleet, views)
-            if marks:
-                await run.acquire_lock(views)  # the run that has set them may still be active
-            receivers = {name for name, mark in marks.items() if mark is Mark.RECEIVED_KEYS}
             stale_disks = await self._stale_drained_disks(views)
-            # This run's targets have already saved, but a killed run may have had other targets that have
+            # This run's targets have already saved, but another tool may have had other targets that have
             # not. A stale dump.rdb may be the only file with the moved keys, so all serving nodes save before
             # such a file is overwritten.
             if stale_disks:
-                possible_targets = serving_nodes(views)
+                possible_targets = saves.all_but_sources(views)
             else:
-                possible_targets = (receivers & serving_nodes(views)) | await self._earlier_targets(views)
+                possible_targets = await self._earlier_targets(views)
             # The sources come last, because a save drops the moved keys from their files.
-            for names in (possible_targets, self._stale_sources(views, marks)):
-                if work := self._saves.work_for(names, views):
-                    return await work(goal)  # the update stays `due`, so a later call does the rest
-            await self._rewrite_wrong_aofs(views, receivers)
+            if work := saves.work_for(possible_targets, views) or saves.work_for_sources(views):
+                return await work(goal)  # the update stays `due`, so a later call does the rest
+            await self._rewrite_wrong_aofs(views)
             for disk in stale_disks:
                 run.warn(await persist(run.fleet, disk, [SAVE]))
-            await clear_marks(run.fleet, marks)
+            await saves.clear_marks(views)
         except NodeFailed as failed:
             if failed.problems[0].cause not in Cause.MAY_CLEAR:
                 raise
@@ -105,17 +100,6 @@ class DiskUpdate:
 
         return [disk for disk in drained if is_stale(disk)]
 
-    def _stale_sources(self, views: Views, marked: Iterable[str]) -> set[str]:
-        """Return the nodes that still serve slots, and would load the keys that they have sent after a crash.
-
-        A merge would then bring those keys back, even if clients have deleted them since.
-        """
-        names = set(marked)
-        for source in views.only(self._saves.sources).values():
-            names |= views.shard_of(source)
-        with_dump = (view for view in views.only(names).values() if view.info.get("aof_enabled") != "1")
-        return {view.name for view in with_dump if not view.deletes_unowned_keys} & serving_nodes(views)
-
     async def _earlier_targets(self, views: Views) -> set[str]:
         """Return the nodes of all shards that may have received keys without a mark, as from another tool.
 
@@ -131,8 +115,8 @@ class DiskUpdate:
             names |= views.shard_of(view)
         return names & serving_nodes(views)
 
-    async def _rewrite_wrong_aofs(self, views: Views, receivers: Collection[str]) -> None:
-        """Rewrite the AOFs that may have wrong copies of moved keys. The `receivers` are marked as such.
+    async def _rewrite_wrong_aofs(self, views: Views) -> None:
+        """Rewrite the AOFs that may have wrong copies of moved keys.
 
         Nodes fork one at a time, because they may share a host's memory.
         """
@@ -144,8 +128,8 @@ class DiskUpdate:
             disk = await read_persistence(run.fleet, view)
             # A node does not report when it last rewrote its AOF, only whether it has run BGREWRITEAOF. So
             # trust an earlier rewrite only if no keys have moved since.
-            has_received = self._has_moved or view.name in receivers
-            may_need_rewrite = has_received or not disk.has_executed("bgrewriteaof")
+            may_have_received = self._has_moved or self._saves.earlier_marks
+            may_need_rewrite = may_have_received or not disk.has_executed("bgrewriteaof")
             if may_need_rewrite and await _has_wrong_aof(run.fleet, disk):
                 run.report(Note(f"rewriting the AOF of {view.name}"))
                 run.warn(await persist(run.fleet, disk, [REWRITE_AOF], run.report))

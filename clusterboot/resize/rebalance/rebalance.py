@@ -13,6 +13,7 @@ from itertools import chain
 from clusterboot.base.slots import union
 from clusterboot.base.wording import count_of
 from clusterboot.core.control.on_disk import failed_save_refusals
+from clusterboot.core.control.save_marks import read_marks
 from clusterboot.core.control.write_disks import wait_for_aof
 from clusterboot.core.goal.examine import Goal
 from clusterboot.core.goal.forecast import apply_steps
@@ -41,6 +42,7 @@ from clusterboot.core.plan.steps import (
 from clusterboot.core.results import StopReport
 from clusterboot.core.safety import preflight
 from clusterboot.core.safety.preflight import away_node_ids, know_only_members
+from clusterboot.core.up.earlier_moves import lost_key_problems
 from clusterboot.core.up.first_goal import first_goal
 from clusterboot.core.up.pending_saves import PendingSaves
 from clusterboot.core.up.run import (
@@ -55,6 +57,7 @@ from clusterboot.core.up.run import (
 )
 from clusterboot.errors import (
     ClusterbootError,
+    Exit,
     Kind,
     NodeFailed,
     Problem,
@@ -79,7 +82,6 @@ from clusterboot.resize.rebalance.permissions import needed_permissions
 from clusterboot.resize.rebalance.remaining_work import describe_stage, slot_count, unfinished_problem
 from clusterboot.resize.rebalance.retire import retire
 from clusterboot.resize.rebalance.role_changes import fail_over, move_replicas, needs_sync_first
-from clusterboot.resize.rebalance.save_marks import mark_moves
 from clusterboot.resize.rebalance.stop_servers import RetiredServers
 from clusterboot.resize.rebalance.take_over import TakeoverStage
 from clusterboot.wire.replies import Command
@@ -179,6 +181,8 @@ class Rebalance(UpHooks):
         self._retired_servers.check_command()
         if _takeover_steps(goal):
             return self._take_over
+        if work := self._saves.work_at_start():
+            return work
         if self._begun:
             detaches = _detach_steps(goal.stages[0]) if goal.stages else []
             if any(was_interrupted(step, goal.views) for step in detaches):
@@ -235,6 +239,8 @@ class Rebalance(UpHooks):
             return goal  # the stages after a takeover are not known yet, so there is nothing to measure
         if run.dry_run:
             run.warn(await merge_warnings(run.fleet, goal.views, self._unserved or ()))
+            lost = await lost_key_problems(run.fleet, await read_marks(run.fleet, goal.views), goal.views)
+            run.warn(problem._replace(exit=Exit.DONE) for problem in lost)  # only the real run stops, once
         if self.contents is None and run.topology.balance != "slots":
             if balances_by_contents(run.topology, goal.views):
                 goal = await measure_slots(run, goal)
@@ -343,7 +349,7 @@ class Rebalance(UpHooks):
             run.fleet, run.names, goal.views, self._mover, unserved_keys, run.served
         )
         if had_work:
-            await mark_moves(run.fleet, set(self._saves.moves) - earlier_moves, goal.views)
+            await self._saves.set_marks(set(self._saves.moves) - earlier_moves, goal.views)
             await resolve_disputes(run.fleet, run.actor, run.names)
             self.planned_moves = ()
             self.repaired = True
@@ -364,7 +370,8 @@ class Rebalance(UpHooks):
             if not other_work:  # this includes the case that no stage is left
                 distinct_problems = dict.fromkeys(stuck.values())
                 raise error_from(distinct_problems)
-        self._saves.check_targets(goal.views)
+        if work := self._saves.work_after_loss(goal.views):
+            return work
         remaining_moves = _move_steps(chain(*goal.stages))
         if not remaining_moves:
             if work := self._saves.work_after_moves(goal.views):
@@ -525,7 +532,7 @@ class Rebalance(UpHooks):
             # Shorten the sources' job logs. This setting is reverted only once the cluster is Ready, because
             # a source may die during the move, and its replica may then finish the move.
             await run.boost.borrow(sources_slowed_by_job_log(moves, views), job_log=True)
-        await mark_moves(run.fleet, pairs, views)
+        await self._saves.set_marks(pairs, views)
         await self._mover.run(moves, views)
         # Turn replica migration back on only after the pinned nodes know the slots' new owners. Otherwise a
         # replica could learn late that its primary's last slot has moved, and start replicating the target.

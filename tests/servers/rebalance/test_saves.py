@@ -6,6 +6,7 @@ import os
 import re
 import shutil
 import signal
+from pathlib import Path
 
 import pytest
 
@@ -75,7 +76,7 @@ def test_only_nodes_with_outdated_files_save_and_a_drained_primary_does_not_make
 ) -> None:
     nodes = saved_source(start, server_kind, "10-999")
     nodes.ready_up(layout(nodes, "0-4,1000-16383", "5-9", "10-999"), "--rebalance")
-    assert bgsaves(nodes) == [1, int(server_kind not in DELETES_KEYS), 0]
+    assert bgsaves(nodes) == [1, 1, 0]
     drained = layout(nodes, "0-9,1000-16383", "none", "10-999")
     nodes.ready_up(drained, "--rebalance")
     before = bgsaves(nodes)
@@ -212,9 +213,7 @@ def test_a_source_that_keeps_slots_does_not_load_the_moved_keys_again(start: Sta
     nodes.wait_replicated(1)
     nodes.ok(2, "SAVE")
     nodes.up(layout(nodes, "5-16383", "0-4", 1), "--rebalance")
-    assert keys_after_crash(nodes, [0, 1]) == [KEYS // 2] * 2
-    if server_kind not in DELETES_KEYS:
-        assert keys_after_crash(nodes, [2]) == [KEYS // 2]
+    assert keys_after_crash(nodes) == [KEYS // 2] * 3
 
 
 @pytest.mark.about("moving")
@@ -222,7 +221,7 @@ def test_a_source_that_keeps_slots_does_not_load_the_moved_keys_again(start: Sta
 @needs_proc
 def test_a_rerun_with_no_slot_to_move_saves_what_a_killed_run_did_not(start, server_kind, killed_at) -> None:
     if killed_at and server_kind in DELETES_KEYS:
-        killed_at = 0  # their sources do not save
+        killed_at = 0  # slowing down the source's save would also stall an atomic move
     nodes = saved_source(start, server_kind)
     nodes.up(layout(nodes, "9-16383", "0-8"), "--rebalance")  # so that both have saved after a move before
     file = layout(nodes, "5-16383", "0-4")
@@ -240,6 +239,48 @@ def test_a_rerun_with_no_slot_to_move_saves_what_a_killed_run_did_not(start, ser
         nodes.ok(index, "APPEND", key, "x")
     nodes.up(file, "--rebalance")
     assert bgsaves(nodes) == saves
+    assert keys_after_crash(nodes) == [KEYS // 2] * 2
+
+
+def killed_before_the_save(start: Start, kind: str) -> tuple[Nodes, Path]:
+    """Return the nodes and the file of a run that has moved half of node 1's keys to node 0."""
+    nodes = saved_source(start, kind)
+    file = layout(nodes, "5-16383", "0-4")
+    slow_down(nodes, 0, 10**9)
+    with launch("up", file, "--rebalance") as process:
+        read_until(process, process.stderr, "saving the keys of n0")
+        process.kill()
+    slow_down(nodes, 0, 0)
+    for pid in nodes.servers.children(0):
+        os.kill(pid, signal.SIGUSR1)
+    return nodes, file
+
+
+@pytest.mark.about("moving")
+@needs_proc
+def test_a_rerun_stops_once_if_the_target_has_crashed_since_the_kill(start: Start, server_kind: str) -> None:
+    nodes, file = killed_before_the_save(start, server_kind)
+    nodes.servers.crash(0)
+    nodes.servers.restart(0)
+    nodes.wait_serving()
+    assert nodes.up(file, "--rebalance", "-o", "json", exit=5).named() == [("moved-keys-lost", "n0", None)]
+    copy = shutil.copy(nodes.servers.home(1) / "dump.rdb", nodes.folder / "copy.rdb")
+    nodes.up(file, "--rebalance")
+    run("restore", copy, file, "--existing", "keep", "--server", nodes.servers.binary)
+    assert keys_after_crash(nodes) == [KEYS // 2] * 2
+
+
+def test_a_source_that_cannot_save_is_relieved_with_a_warning(start: Start, server_kind: str) -> None:
+    nodes = saved_source(start, server_kind)
+    nodes.ok(1, "CONFIG", "SET", "stop-writes-on-bgsave-error", "no")
+    break_disk(nodes, 1)
+    for first_slot in (8, 5):  # the second run knows of the failure, and does not try again
+        file = layout(nodes, f"{first_slot}-16383", f"0-{first_slot - 1}")
+        [warning] = problems(nodes.up(file, "--rebalance", "-o", "json"), "warnings", "disk-outdated")
+    assert bgsaves(nodes) == [2, 1]
+    repair_disk(nodes, 1)
+    nodes.obey(file, warning)
+    nodes.until(lambda: nodes.info(1, "persistence")["rdb_last_bgsave_status"] == "ok", "it has saved")
     assert keys_after_crash(nodes) == [KEYS // 2] * 2
 
 

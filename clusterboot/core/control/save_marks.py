@@ -1,0 +1,129 @@
+"""Marks the nodes before keys move, so that the rerun of a killed run knows that their files are outdated.
+
+No INFO field shows whether a node's last save came after a move, and a finished cluster must not fork in
+every run. So a run marks the nodes before keys move, and clears the marks once all files are up to date.
+
+A mark is the number of rejected PFSELFTEST calls in INFO commandstats, modulo 8. A call with an argument
+raises that number by one. That needs no permission, and leaves no setting to revert. A denied call counts
+too, which is why this uses a command that no client sends.
+
+A restart or CONFIG RESETSTAT clears a mark. So a missing mark never proves that a node has saved.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Mapping
+from enum import IntFlag
+
+from clusterboot.core.nodes.data_files import Persistence
+from clusterboot.core.nodes.parsing import has_succeeded, parse_fields, rejected_calls
+from clusterboot.core.nodes.replication_history import has_joined_since_start
+from clusterboot.core.nodes.views import Views
+from clusterboot.errors import NodeFailed
+from clusterboot.wire.ask import COMMAND_STATS, Asker, ask_all, ask_each
+from clusterboot.wire.replies import Command
+
+
+class Mark(IntFlag):
+    """What has happened since a node's files were up to date."""
+
+    NONE = 0
+    MOVE_BEGUN = 1  # every primary gets this, so that a later restart shows
+    SENT_KEYS = 2  # from its shard
+    RECEIVED_KEYS = 4  # in its shard
+
+
+Marks = Mapping[str, Mark]
+
+_COUNTER = "pfselftest"
+_MODULUS = 8
+# Earlier versions counted LASTSAVE modulo 3, and only in the shards of sources (1) and targets (2).
+_FORMER_COUNTER = "lastsave"
+_FORMER_MODULUS = 3
+_SENDING_COMMANDS = ("migrate", "cluster|migrateslots", "cluster|syncslots")
+
+_Stats = Mapping[str, str]
+
+
+async def read_marks(fleet: Asker, views: Views) -> Marks:
+    """Return the mark of each node that has one. Raises NodeFailed."""
+    stats = await _read_stats(fleet, views)
+    if marks := {name: mark for name in stats if (mark := _mark_in(stats[name]))}:
+        return marks
+    former = {name: mark for name in stats if (mark := _former_mark_in(stats[name]))}
+    if not former:
+        return {}
+    never_restarted = (name for name, view in views.items() if has_joined_since_start(view))
+    return dict.fromkeys(never_restarted, Mark.MOVE_BEGUN) | former
+
+
+def has_sent_keys(source: Persistence) -> bool:
+    """Whether a node that is marked as a source has really sent keys, in a run that did not finish."""
+    if not source.has_executed(*_SENDING_COMMANDS):
+        return False
+    if rejected_calls(source.info, _COUNTER):
+        return Mark.SENT_KEYS in _mark_in(source.info)
+    return source.has_stale_rdb  # its mark may be no more than a client's denied LASTSAVE
+
+
+def marks_for(moves: Iterable[tuple[str, str]], views: Views) -> Marks:
+    """Return the marks to set before keys move from these sources to these targets."""
+    marks = defaultdict(lambda: Mark.NONE, {view.name: Mark.MOVE_BEGUN for view in views.primaries})
+    for source, target in moves:
+        for name in views.shard_of(views[source]):
+            marks[name] |= Mark.SENT_KEYS
+        for name in views.shard_of(views[target]):
+            marks[name] |= Mark.RECEIVED_KEYS
+    return dict(marks)
+
+
+async def add_marks(fleet: Asker, marks: Marks) -> None:
+    """Add these marks to those that the nodes have. Raises NodeFailed."""
+    stats = await _read_stats(fleet, marks)
+    calls = {name: _calls(_COUNTER, marks[name] & ~_mark_in(stats[name])) for name in marks}
+    sources = {name for name in marks if Mark.SENT_KEYS in marks[name]}
+    # Next to a marked source, an unmarked primary looks as if it had restarted. So the sources come last.
+    await _send(fleet, calls, calls.keys() - sources)
+    await _send(fleet, calls, sources)
+
+
+async def clear_marks(fleet: Asker, names: Iterable[str]) -> None:
+    """Clear the marks of these nodes, the sources first (see `add_marks`). Raises NodeFailed."""
+    stats = await _read_stats(fleet, names)
+    calls = {}
+    for name in stats:
+        calls[name] = _calls(_COUNTER, -rejected_calls(stats[name], _COUNTER) % _MODULUS)
+        former_count = rejected_calls(stats[name], _FORMER_COUNTER)
+        calls[name] += _calls(_FORMER_COUNTER, -former_count % _FORMER_MODULUS)
+    sources = {name for name in stats if Mark.SENT_KEYS in _mark_in(stats[name])}
+    await _send(fleet, calls, sources)
+    await _send(fleet, calls, calls.keys() - sources)
+
+
+def _mark_in(stats: _Stats) -> Mark:
+    return Mark(rejected_calls(stats, _COUNTER) % _MODULUS)
+
+
+def _former_mark_in(stats: _Stats) -> Mark:
+    count = rejected_calls(stats, _FORMER_COUNTER) % _FORMER_MODULUS
+    if count == 1 and any(has_succeeded(stats, command) for command in _SENDING_COMMANDS):
+        return Mark.SENT_KEYS
+    return Mark.MOVE_BEGUN if count else Mark.NONE
+
+
+async def _read_stats(fleet: Asker, names: Iterable[str]) -> dict[str, _Stats]:
+    replies = await ask_each(fleet, names, COMMAND_STATS)
+    return {name: parse_fields(reply) for name, reply in replies.items()}
+
+
+def _calls(counter: str, count: int) -> list[Command]:
+    """Return the calls that raise a counter by `count`."""
+    return [(counter.upper(), "x")] * count
+
+
+async def _send(fleet: Asker, calls: Mapping[str, list[Command]], names: Iterable[str]) -> None:
+    with_calls = sorted(name for name in names if calls[name])
+    _, problems = await ask_all(with_calls, lambda name: fleet.ask(name, *calls[name]))
+    if problems:
+        raise NodeFailed(*problems.values())
