@@ -7,6 +7,9 @@ the old primary from syncing and losing those writes before the next look finds 
 A primary that has restarted from its AOF and taken writes also differs from its replicas. A promotion or a
 merge would then bring back the keys that clients have deleted. So the first step is to release the hold, if
 the operator knows that the AOF was complete.
+
+After a promotion, the former primary differs in the same way if it has restarted, because the two nodes no
+longer share a history. Only the operator knows whether the promoted replica was the newer one.
 """
 
 from __future__ import annotations
@@ -107,6 +110,11 @@ class _Shard(NamedTuple):
         return [replica for replica, found in differences if not (found.complete and found.may_be_new_writes)]
 
     @property
+    def may_follow_promotion(self) -> bool:
+        """Whether the source was promoted, and no replica at risk has had a write since it started."""
+        return was_promoted(self.source) and all(map(is_unchanged_since_load, self.at_risk))
+
+    @property
     def has_sync_begun(self) -> bool:
         """Whether a replica at risk is receiving a full sync, which a hold no longer delays."""
         return any(replica.is_receiving_sync for replica in self.at_risk)
@@ -148,27 +156,34 @@ def _most_urgent_problem(shards: Sequence[_Shard], views: Views) -> Problem:
     else:
         problem = _unpromotable_problem(shards, views)
     if written := [shard for shard in shards if not shard.unexplained]:
-        steps = join_steps(_release_step(written, views), problem.server_steps or "")
-        return problem._replace(server_steps=steps)
+        condition = f"{_any_primary(written)} started from its own latest AOF (not restored, repaired, or "
+        condition += "truncated according to its log)"
+        return _with_release_step(problem, condition, written, views)
+    if promoted := [shard for shard in shards if shard.may_follow_promotion]:
+        condition = f"you have just promoted {_any_primary(promoted)} because 'status' advised it"
+        return _with_release_step(problem, condition, promoted, views)
     return problem
 
 
-def _release_step(shards: Sequence[_Shard], views: Views) -> str:
-    """Return the step for primaries that have lost nothing. Only the operator can know which those are."""
+def _any_primary(shards: Sequence[_Shard]) -> str:
     primaries = join_words([shard.source.name for shard in shards])
-    which = primaries if len(shards) == 1 else f"any of {primaries}"
+    return primaries if len(shards) == 1 else f"any of {primaries}"
+
+
+def _with_release_step(problem: Problem, condition: str, shards: Sequence[_Shard], views: Views) -> Problem:
+    """Add a first step for primaries that have lost nothing. Only the operator can know which those are."""
     replicas = [replica for shard in shards for replica in shard.at_risk]
-    unsaved = [replica.name for replica in replicas if replica.info.get("aof_enabled") != "1"]
+    with_dump = [replica for replica in replicas if replica.info.get("aof_enabled") != "1"]
+    unsaved = [replica.name for replica in with_dump if not is_unchanged_since_load(replica)]
     after_save = f" (run SAVE on {join_words(unsaved)} first)" if unsaved else ""
     step = (
-        f"if {which} started from its own latest AOF (not restored, repaired, or truncated according to its "
-        f"log), copy the data directory of its replicas to a safe place{after_save}. Then release the hold "
-        f"with the line that names it, and {SKIP_REST}:"
+        f"if {condition}, copy the data directory of its replicas to a safe place{after_save}. Then release "
+        f"the hold with the line that names it, and {SKIP_REST}:"
     )
     for shard in shards:  # one line for each, because the answer may differ
         for line in held_syncs.release_lines(views.only({view.name for view in shard.members})):
             step += f"\n  {line}"
-    return step
+    return problem._replace(server_steps=join_steps(step, problem.server_steps or ""))
 
 
 def _hold_remedy(shards: Sequence[_Shard]) -> Remedy:

@@ -270,6 +270,28 @@ def test_if_new_writes_may_explain_a_difference_the_operator_may_release_the_hol
     assert RELEASE not in str(problem.commands), "no script may release it"
 
 
+PROMOTED = {"total_net_repl_input_bytes": "9", "master_replid2": "its own"}
+DELETED = KeyDifference(9, missing=3, source_only=6, complete=True)
+
+
+def test_after_a_promotion_the_operator_may_release_the_hold_instead_of_merging_deleted_keys():
+    [problem] = newer_replica_problems(held(waiting(DELETED, PROMOTED, RESTARTED | {"master_replid": "x"})))
+    condition, line, *merge = problem.server_steps.splitlines()
+    assert condition == (
+        "if you have just promoted a because 'status' advised it, copy the data directory of its replicas to "
+        "a safe place. Then release the hold with the line that names it, and skip the remaining steps:"
+    )
+    assert line.endswith(RELEASE)
+    assert "delete nodes.conf" in "".join(merge)
+    assert RELEASE not in str(problem.commands), "no script may release it"
+
+
+def test_a_former_primary_that_took_writes_before_the_promotion_is_merged():
+    written = RESTARTED | WRITTEN | {"master_replid": "x"}
+    [problem] = newer_replica_problems(held(waiting(DELETED, PROMOTED, written)))
+    assert RELEASE not in problem.server_steps
+
+
 def test_a_replica_without_an_aof_is_saved_before_its_directory_is_copied():
     [problem] = newer_replica_problems(held(waiting(NEW_WRITES, WRITTEN)))
     assert "(run SAVE on A first)" in problem.server_steps

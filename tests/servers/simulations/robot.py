@@ -139,6 +139,7 @@ class Person:
         self.warned = False  # whether advice that was followed has said that keys may come back
         self.options: list[str] = []  # the extra options from the last step that started servers
         self.tried: list[int] = []
+        self.promoted: set[int] = set()
         self.started = False  # whether a server has started in this round
 
     def note(self, text: str) -> None:
@@ -289,6 +290,8 @@ class Person:
         stop = "skip the remaining steps" in sentence
         if "started from its own latest AOF" in sentence:
             return self.release_intact(below.splitlines())
+        if sentence.startswith("if you have just promoted"):
+            return self.release_promoted(below.splitlines())
         if "repair the network" in sentence:
             cut = any(index in world.cut and world.runs(index) for index in named) or "between" in sentence
             world.heal() if cut else None
@@ -324,6 +327,13 @@ class Person:
         for line in intact:
             self.type(line)
         return bool(intact)
+
+    def release_promoted(self, lines: Sequence[str]) -> bool:
+        """Run the lines for the shards in which the robot has promoted a replica; return whether any did."""
+        advised = [line.strip() for line in lines if self.promoted & {*self.named(line)}]
+        for line in advised:
+            self.type(line)
+        return bool(advised)
 
     def follow_explanation(self, step: str) -> bool:
         """Follow `explain` if a step refers to it for servers that once held data; return whether it does."""
@@ -379,6 +389,8 @@ class Person:
     def type(self, line: str) -> None:
         """Run a command in a shell. Raise BadAdvice if it is invalid, loses keys or splits the cluster."""
         done = self.shell(line)
+        if line.endswith("FAILOVER TAKEOVER"):
+            self.promoted.update(self.named(line))
         errors = [text for text in done.stderr.splitlines() if text.startswith("error")]
         output = errors or (done.stderr.strip() or done.stdout.strip()).splitlines()
         short = re.sub(r"\S*/|--node ", "", line)[:200]
