@@ -11,7 +11,8 @@ import asyncio
 from collections.abc import Iterable, Mapping
 
 from clusterboot.base.wording import duration, join_few
-from clusterboot.core.application.users import is_data_command, is_from_application
+from clusterboot.core.application.key_access import is_data_command
+from clusterboot.core.application.users import is_from_application
 from clusterboot.core.nodes.parsing import parse_fields
 from clusterboot.core.nodes.views import to_int
 from clusterboot.errors import NodeFailed

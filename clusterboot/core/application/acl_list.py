@@ -13,6 +13,8 @@ from hashlib import sha256
 from itertools import chain, combinations
 from typing import NamedTuple
 
+from clusterboot.core.application.key_access import reaches_keys
+
 ANY_LOGIN = "nopass"  # a user with this flag accepts any password
 # These flags do not count as rules. The payload flags depend on how a user was created, and do not limit what
 # the user may do.
@@ -35,6 +37,12 @@ class User(NamedTuple):
     # A set for the main rules, and a set for each selector and role (see `_comparable_rules`).
     rules: frozenset[frozenset[object]]
     unknown: frozenset[str] = frozenset()
+    reaches_keys: bool = False
+
+    @property
+    def is_open(self) -> bool:
+        """Whether anybody can get at keys as this user, without a password. Unknown rules may allow that."""
+        return self.enabled and ANY_LOGIN in self.passwords and (self.reaches_keys or bool(self.unknown))
 
     def grants(self, signs: str) -> set[str]:
         """Return the rules that start with any character in `signs`.
@@ -99,6 +107,7 @@ def _parse_user(definition: str, roles: Mapping[str, str], unknown_lines: set[st
         passwords=frozenset(passwords),
         rules=frozenset(map(_comparable_rules, selectors)),
         unknown=frozenset(unknown_words | unknown_lines),
+        reaches_keys=any(map(reaches_keys, selectors)),
     )
 
 

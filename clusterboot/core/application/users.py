@@ -8,20 +8,13 @@ from enum import StrEnum
 from clusterboot.base.command_lines import call_line
 from clusterboot.base.wording import join_few, with_verb
 from clusterboot.core.application.acl_list import ANY_LOGIN, User, Users
+from clusterboot.core.application.key_access import is_data_command
 from clusterboot.core.application.odd_nodes import name_group, odd_groups
 from clusterboot.core.nodes.parsing import parse_client
 from clusterboot.core.nodes.views import Views, group_pairs, to_int
 from clusterboot.errors import Problem, refusal, warning
 from clusterboot.topology import Auth, Node, Topology
 
-# The commands that monitoring tools, replicas and administrators send. "null" is included because CLIENT LIST
-# shows NULL until a client sends its first command.
-_NON_DATA_COMMANDS = {
-    "null", "auth", "hello", "ping", "echo", "select", "readonly", "readwrite", "reset", "quit", "time",
-    "info", "role", "dbsize", "lastsave", "slowlog", "commandlog", "latency", "memory", "monitor",
-    "acl", "client", "cluster", "command", "config", "debug", "function", "module", "pubsub", "script",
-    "replconf", "psync", "sync", "save", "bgsave", "bgrewriteaof", "pfselftest",
-}  # fmt: skip
 # The flags in CLIENT LIST for a primary, a replica and MONITOR.
 _NOT_APPLICATION_FLAGS = {"M", "S", "O"}
 # The commands that client libraries send when they connect. "null" is included because Redis 7.0 lacks
@@ -46,12 +39,6 @@ _MAX_IDLE_SECONDS = 300
 # Three items: the nodes on which a user differs, a verb that says how, and the other nodes. The verb is None
 # if the user's ACL rules differ.
 _Difference = tuple[tuple[str, ...], str | None, tuple[str, ...]]
-
-
-def is_data_command(command: str) -> bool:
-    """Return whether a command works with keys or messages. `command` is a name from CLIENT LIST or INFO."""
-    name, _, _subcommand = command.lower().partition("|")
-    return name not in _NON_DATA_COMMANDS
 
 
 def is_from_application(line: str) -> bool:

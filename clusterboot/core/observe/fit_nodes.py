@@ -3,15 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from functools import partial
 
 from clusterboot.base.causes import Cause
+from clusterboot.core.application.replication_logins import CERTIFICATE_LOGIN
 from clusterboot.core.nodes.views import Views
 from clusterboot.core.observe.setups import ACL_LIST, users_by_node
 from clusterboot.core.safety.fitness import Setup, transfer_refusals, transfers
 from clusterboot.errors import Exit, NodeFailed, Problem
 from clusterboot.topology import Topology
-from clusterboot.wire.ask import PING, Asker, ask_each
-from clusterboot.wire.replies import Rejected, explain_reply
+from clusterboot.wire.ask import Asker, ask_all, ask_each
+from clusterboot.wire.replies import Command, Rejected, explain_reply, parse_config
+
+_LOG_IN_AS_DEFAULT: Command = ("AUTH", "default", "not-a-password")  # a user with nopass accepts any
+_READ_A_KEY: Command = ("GET", "{no-such-key}")
 
 
 async def unfit_node_problems(
@@ -32,27 +37,42 @@ async def unfit_node_problems(
 async def read_logins(fleet: Asker, views: Views) -> dict[str, Setup]:
     """Return each node's setup, without its settings. Raises NodeFailed."""
     users = users_by_node(await ask_each(fleet, views, ACL_LIST))
-    # ACL LIST is an optional permission. Without it, the default user can still be tried.
-    hiding = [name for name in views if name not in users]
-    open_nodes = await _nodes_without_login(fleet, hiding) if hiding else set()
-    return {
-        name: Setup(view, settings={}, users=users.get(name, {}), needs_no_login=name in open_nodes)
-        for name, view in views.items()
-    }
-
-
-async def _nodes_without_login(fleet: Asker, names: Iterable[str]) -> set[str]:
-    """Return the nodes that serve a connection that has not logged in."""
+    setups = {name: Setup(view, settings={}, users=users.get(name, {})) for name, view in views.items()}
+    if users.keys() == views.keys():
+        return setups
+    # ACL LIST is an optional permission. Without it, the default user can still be tried. Try it on all
+    # nodes, so that equal rules give equal results.
     with fleet.without_login() as anonymous:
-        replies = await ask_each(anonymous, names, PING)
-    open_nodes = set(replies)
-    for name, reply in replies.items():
-        if not isinstance(reply, Rejected):
-            continue
-        # The login is checked first. So any other error, such as NOPERM or MASTERDOWN, comes after a login.
-        problem = explain_reply(reply, name)
+        is_open, problems = await ask_all(views, partial(_needs_no_login, fleet, anonymous))
+    if problems:
+        raise NodeFailed(*problems.values())
+    return {name: setup._replace(needs_no_login=is_open[name]) for name, setup in setups.items()}
+
+
+async def _needs_no_login(fleet: Asker, anonymous: Asker, name: str) -> bool:
+    """Return whether a node lets a client without a password run a command that reads a key."""
+    login = [_LOG_IN_AS_DEFAULT] if await _certificate_may_log_in(fleet, name) else []
+    replies = await anonymous.ask(name, *login, _READ_A_KEY)
+    errors = [reply for reply in replies if isinstance(reply, Rejected)]
+    for error in errors:
+        problem = explain_reply(error, name)
         if problem.cause is Cause.TOO_MANY_CLIENTS:
             raise NodeFailed(problem)
-        if problem.cause is Cause.WRONG_LOGIN:
-            open_nodes.remove(name)
-    return open_nodes
+    # The login and the command are checked first. So any other error, such as MOVED or a denied key, comes
+    # after both have passed. A failed AUTH counts too, because it leaves the certificate's user logged in.
+    return not any(error.needs_login or error.wrong_login or _denies_command(error) for error in errors)
+
+
+def _denies_command(error: Rejected) -> bool:
+    return error.denied and not error.denied_data
+
+
+async def _certificate_may_log_in(fleet: Asker, name: str) -> bool:
+    """Return whether a node may take clusterboot's certificate for a login.
+
+    Otherwise, AUTH is not sent, because a failed one may set off an alert.
+    """
+    if not (fleet.tls and fleet.tls.cert):
+        return False
+    [reply] = await fleet.ask(name, ("CONFIG", "GET", CERTIFICATE_LOGIN))
+    return isinstance(reply, Rejected) or parse_config(reply).get(CERTIFICATE_LOGIN, "off") != "off"

@@ -2,10 +2,10 @@
 
 A node is unfit if it would expose or drop keys that the other node keeps safe:
 
-    always             it lets anybody log in as a user who needs a password, or is disabled, on the other
-    for a failover     its maxmemory is below both the data and the other's maxmemory. A replica ignores that
-                       limit, so the keys are evicted only once it takes over
-    after its restart  as for a failover, or it persists less
+    always             it has a user that is open (`acl_list.User.is_open`), and the other does not
+    for a failover     its maxmemory is below both the data and the other's maxmemory. By default, a replica
+                       ignores that limit until it takes over. Otherwise, it may already have evicted keys
+    after its restart  its maxmemory is too low, or it persists less
 
 The usual cause is a setting that was made only at runtime, or that a new node's config file lacks.
 """
@@ -13,12 +13,11 @@ The usual cause is a setting that was made only at runtime, or that a new node's
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from shlex import quote
 from typing import NamedTuple
 
 from clusterboot.base.command_lines import call_line, quote_argument
 from clusterboot.base.wording import megabytes
-from clusterboot.core.application.acl_list import ANY_LOGIN, Users
+from clusterboot.core.application.acl_list import Users
 from clusterboot.core.application.settings import persistence_of, settings_of
 from clusterboot.core.nodes.masterauth import primary_by_replica
 from clusterboot.core.nodes.memory import memory_and_limit
@@ -35,20 +34,21 @@ _PERSISTENCE = ("", "save", "appendonly")
 class Setup(NamedTuple):
     """A node's settings and users. `settings` or `users` is empty if the node does not show them.
 
-    `needs_no_login` means that it hides its users, but serves a connection that has not logged in.
+    `needs_no_login` says whether a connection may read keys without a login; None if that was not tried.
     """
 
     view: View
     settings: Mapping[str, str]
     users: Users
-    needs_no_login: bool = False
+    needs_no_login: bool | None = None
 
     @property
     def open_users(self) -> set[str]:
-        """The users that need no password."""
-        if self.needs_no_login:
-            return {_DEFAULT_USER}
-        return {name for name, user in self.users.items() if user.enabled and ANY_LOGIN in user.passwords}
+        """The users that can get at keys without a password."""
+        names = {name for name, user in self.users.items() if user.is_open}
+        if self.needs_no_login is None:
+            return names
+        return names | {_DEFAULT_USER} if self.needs_no_login else names - {_DEFAULT_USER}
 
     @property
     def known_settings(self) -> Mapping[str, str]:
@@ -122,7 +122,7 @@ def weakened_problems(
     `others` has the same node before its restart, or else nodes that show how it used to be.
     """
     name = node.view.name
-    problems = [_opened_problem(node.view, user) for user in _opened_users(node, others, topology)]
+    problems = [_opened_problem(name, user) for user in _opened_users(node, others, topology)]
     # Shards may differ in size, so only the node's own shard shows how much memory it needs.
     former = [other.view for other in others if other.view.name == name]
     if shortage := _memory_shortage(node.view, [primary, *former]):
@@ -134,20 +134,19 @@ def weakened_problems(
 
 
 def _opened_users(node: Setup, others: Sequence[Setup], topology: Topology) -> Iterator[str]:
-    """Yield the users that need no password on `node`, but do on all the `others`."""
+    """Yield the users that are open on `node`, but on none of the `others`."""
     for user in sorted(node.open_users):
-        is_closed_elsewhere = all(_keeps_out(other, user, node) for other in others)
+        is_closed_elsewhere = all(_keeps_out(other, user) for other in others)
         if is_closed_elsewhere and not _is_declared_open(user, node, others, topology):
             yield user
 
 
-def _keeps_out(other: Setup, user: str, node: Setup) -> bool:
-    """Whether `other` is known to keep out a client that logs in to `node` as `user`, without a password."""
+def _keeps_out(other: Setup, user: str) -> bool:
+    """Whether `other` is known to keep its keys from a client that logs in as `user` without a password."""
     if user in other.users or user == _DEFAULT_USER:
         return user not in other.open_users
-    # A user that only `node` has may be meant for health checks. It counts if it gives new access to keys.
-    has_keys = bool(node.users[user].grants("~%"))
-    return has_keys and bool(other.users) and _DEFAULT_USER not in other.open_users
+    # It lacks that user, which counts only if the user gives new access to keys.
+    return bool(other.users) and _DEFAULT_USER not in other.open_users
 
 
 def _is_declared_open(user: str, node: Setup, others: Sequence[Setup], topology: Topology) -> bool:
@@ -196,13 +195,15 @@ def _persists_less(node: Setup, other: Setup) -> bool:
     return node.durability < other.durability
 
 
+def _open_phrase(user: str) -> str:
+    return f"lets anybody get at keys as the user {user}"
+
+
 def _open_user_refusal(transfer: Transfer, user: str) -> Problem:
     source, target, _ = transfer
-    message = (
-        f"{target} lets anybody log in as the user {user}, unlike {source}, so it would expose the keys."
-    )
-    hint = "give that user the same password there, or disable it, both with ACL SETUSER and in the config "
-    hint += "file or aclfile. Then rerun the same command"
+    message = f"{target} {_open_phrase(user)}, unlike {source}, so it would expose them."
+    hint = "give that user the same password and rules there, or disable it, both with ACL SETUSER and in "
+    hint += "the config file or aclfile. Then rerun the same command"
     return refusal("user-open", message, node=target, peer=source, hint=hint)
 
 
@@ -213,23 +214,17 @@ def _memory_refusal(transfer: Transfer, shortage: _Shortage) -> Problem:
     return refusal("too-little-memory", f"{target} {shortage.phrase}.", node=target, peer=source, hint=hint)
 
 
-def _opened_problem(node: View, user: str) -> Problem:
-    name = node.name
-    repair = (
-        f"give that user a password, or disable it, in all config files or aclfiles, and restart {name} again"
-    )
-    phrase = f"lets anybody log in as the user {user}"
-    same_change = [f"ACL SETUSER {quote(user)} on nopass"]
-    # A default user without a password rejects a replica that sends one.
-    if user == _DEFAULT_USER and node.config.get("masterauth") and not node.config.get("masteruser"):
-        same_change.append('CONFIG SET masterauth ""')
-        return _weakened_problem(name, phrase, repair, same_change, ", and drop masterauth from the files")
-    return _weakened_problem(name, phrase, repair, same_change)
+def _opened_problem(name: str, user: str) -> Problem:
+    hint = f"restore that user's password and rules in the config or ACL files, and restart {name} again. "
+    # Name no command. One that dropped only the password would leave the other nodes' rules open to anybody.
+    hint += "If the change is intended, see 'Change a setting' in 'clusterboot explain upgrade'"
+    return _weakened_problem(name, _open_phrase(user), hint)
 
 
 def _shrunk_problem(name: str, shortage: _Shortage) -> Problem:
     repair = _set_again(name, f"maxmemory {shortage.primary_limit}")
-    return _weakened_problem(name, shortage.phrase, repair, [f"CONFIG SET maxmemory {shortage.limit}"])
+    hint = _repair_or_spread(repair, [f"CONFIG SET maxmemory {shortage.limit}"])
+    return _weakened_problem(name, shortage.phrase, hint)
 
 
 def _lost_persistence_problem(node: Setup, other: Setup) -> Problem:
@@ -245,7 +240,7 @@ def _lost_persistence_problem(node: Setup, other: Setup) -> Problem:
         repair = _set_again(name, f"save {quote_argument(save_points)}")
     if save_points and node.known_settings.get("save") == "":
         turn_off.append('CONFIG SET save ""')
-    return _weakened_problem(name, phrase, repair, turn_off)
+    return _weakened_problem(name, phrase, _repair_or_spread(repair, turn_off))
 
 
 def _set_again(name: str, setting: str) -> str:
@@ -253,10 +248,11 @@ def _set_again(name: str, setting: str) -> str:
     return f"run '{call_line([name], f'CONFIG SET {setting}')}', and only then add that to the config files"
 
 
-def _weakened_problem(
-    name: str, phrase: str, repair: str, same_change: Iterable[str], also: str = ""
-) -> Problem:
-    """`same_change` has the commands that make the other nodes as weak, and `also` any further step."""
+def _repair_or_spread(repair: str, same_change: Iterable[str]) -> str:
+    """Return a hint. `same_change` has the commands that make the other nodes as weak."""
     on_all_nodes = " && ".join(call_line((), command) for command in same_change)
-    hint = f"{repair}. If the change is intended, run '{on_all_nodes}' instead{also}"
+    return f"{repair}. If the change is intended, run '{on_all_nodes}' instead"
+
+
+def _weakened_problem(name: str, phrase: str, hint: str) -> Problem:
     return node_problem("weaker-after-restart", f"since its restart, {name} {phrase}.", name, hint=hint)

@@ -13,7 +13,8 @@ from clusterboot.topology import Auth
 from tests.core.application.clusters import SIX, messages, six
 from tests.models.world import node, slots, topology
 
-OPEN, CLOSED, OFF = "user default on nopass ~*", "user default on #a1 ~*", "user default off nopass ~*"
+OPEN, CLOSED, OFF = (f"user default {login} ~* +@all" for login in ("on nopass", "on #a1", "off nopass"))
+PING_ONLY = "user default on nopass ~* -@all +ping"
 MB = 2**20
 MOVE = MoveSlots("a", "b", slots("0"))
 AOF = {"appendonly": "yes", "save": ""}
@@ -53,10 +54,12 @@ def test_keys_go_to_new_replicas_to_successors_and_to_the_shard_of_a_target(step
     [
         ([CLOSED], [OPEN], "default"),
         ([OFF], [OPEN], "default"),
-        ([OPEN, "user app on #a1"], [OPEN, "user app on nopass"], "app"),
-        ([CLOSED], [CLOSED, "user reader on nopass %R~*"], "reader"),
+        ([OPEN, "user app on #a1"], [OPEN, "user app on nopass ~* +get"], "app"),
+        ([CLOSED], [CLOSED, "user reader on nopass %R~* +get"], "reader"),
+        ([PING_ONLY], [OPEN], "default"),
+        ([CLOSED], [PING_ONLY], None),
         ([CLOSED], [CLOSED, "user probe on nopass +ping"], None),
-        ([OPEN], [OPEN, "user reader on nopass ~*"], None),
+        ([OPEN], [OPEN, "user reader on nopass ~* +get"], None),
         ([CLOSED], [CLOSED.replace("a1", "b2")], None),
         ([CLOSED], [OFF], None),
         ([OPEN], [CLOSED], None),
@@ -64,15 +67,49 @@ def test_keys_go_to_new_replicas_to_successors_and_to_the_shard_of_a_target(step
     ],
 )
 def test_a_node_is_unfit_if_it_lets_in_a_user_that_the_other_keeps_out(source, target, opened):
-    expected = [f"d lets anybody log in as the user {opened}, unlike a, so it would expose the keys."]
+    expected = [f"d lets anybody get at keys as the user {opened}, unlike a, so it would expose them."]
     assert messages(refusals(setup("a", *source), setup("d", *target))) == expected * bool(opened)
+
+
+@pytest.mark.parametrize(
+    ("rules", "is_open"),
+    [
+        ("~* &* +@all", True),
+        ("%R~app:* -@all +get", True),
+        ("~* -@all +@hash", True),
+        ("~* +@all -@dangerous", True),
+        ("~* -@all +json.get", True),
+        ("-@all +ping (~* -@all +get)", True),
+        ("-@all +psync +replconf", True),
+        ("-@all +config|set", True),
+        ("-@all +acl", True),
+        ("-@all +@admin", True),
+        ("+@all", True),
+        ("+@all -@admin", True),  # FLUSHALL
+        ("-@all a-rule-of-the-future", True),
+        ("~* &* -@all", False),
+        ("~* -@all +ping +info +cluster|slots", False),
+        ("~* &* -@all +@connection +@pubsub +subscribe", False),
+        ("~* -@all +get -get", False),
+        ("~* +@all -@read -@write -@dangerous", False),
+        ("-@all +get", False),
+        ("+@all -@dangerous", False),
+        ("-@all +config -config|set", False),
+        ("~* -@all +ping (-@all +get)", False),
+    ],
+)
+def test_a_user_without_a_password_is_open_if_it_can_get_at_keys(rules, is_open):
+    line = f"user default on nopass {rules}"
+    assert bool(refusals(setup("a", CLOSED), setup("d", line))) == is_open
+    assert bool(refusals(setup("a", line), setup("d", OPEN))) != is_open
+    assert not refusals(setup("a", line), setup("d", line))
 
 
 def test_nodes_that_hide_their_users_are_judged_by_the_default_user():
     assert refusals(setup("a"), setup("d", needs_no_login=True))
     assert refusals(setup("a"), setup("d", OPEN))
     assert not refusals(setup("a", needs_no_login=True), setup("d", needs_no_login=True))
-    assert not refusals(setup("a"), setup("d", CLOSED, "user reader on nopass ~*"))
+    assert not refusals(setup("a"), setup("d", CLOSED, "user reader on nopass ~* +get"))
 
 
 @pytest.mark.parametrize(
@@ -133,21 +170,11 @@ def test_without_config_only_a_lost_aof_is_known():
 
 def test_a_restart_must_not_open_a_user():
     [problem] = weakened(setup("d", CLOSED), setup("d", OPEN))
-    assert problem.message == "since its restart, d lets anybody log in as the user default."
+    assert problem.message == "since its restart, d lets anybody get at keys as the user default."
+    assert "SETUSER" not in problem.hint, "it would open the rules that the other nodes still have"
 
 
 def test_a_replica_that_was_always_small_is_not_weakened():
     assert weakened(setup("d", limit=100), setup("d", limit=40))
     assert not weakened(setup("d", limit=40), setup("d", limit=40))
     assert not weakened(setup("d", limit=100), setup("d", limit=60))
-
-
-@pytest.mark.parametrize(
-    ("config", "is_dropped"),
-    [({"masterauth": "set"}, True), ({"masterauth": "set", "masteruser": "sync"}, False), ({}, False)],
-)
-def test_the_hint_to_open_the_default_user_also_drops_a_masterauth_that_it_would_reject(config, is_dropped):
-    after = setup("d", OPEN)
-    after = after._replace(view=replace(after.view, config=config))
-    [problem] = weakened_problems(after, [setup("d", CLOSED)], six()["a"], SIX)
-    assert ('CONFIG SET masterauth ""' in problem.hint) == is_dropped

@@ -62,6 +62,20 @@ def test_no_key_goes_to_a_new_node_without_the_password(start, server_kind, plac
     assert isinstance(nodes.call(1, "DBSIZE"), Error)
 
 
+@pytest.mark.parametrize("rules", [(), ("-acl",)], ids=["users listed", "users hidden"])
+@pytest.mark.about("moving")
+def test_a_default_user_for_health_checks_is_not_open(start, server_kind, rules):
+    nodes = start(2, kind=server_kind, extra=(*OPS, *rules, *REPLICATION, *QUICK))
+    nodes.up(nodes.file(nodes=nodes.addresses[:1], auth=LOGIN))
+    fill(nodes, 0, range(10), 20)
+    nodes.ok(0, "ACL", "SETUSER", "default", "-@all", "+ping")
+    file = layout(nodes, "0-4", "5-16383", auth=LOGIN)
+    assert nodes.up(file, "--rebalance", "-o", "json", exit=3).named() == [("user-open", "n1", "n0")]
+    nodes.ok(1, "ACL", "SETUSER", "default", "-@all", "+ping")
+    run("up", file, "--rebalance")
+    assert as_ops(nodes, 1, "DBSIZE") == 10
+
+
 def test_a_node_without_a_password_joins_if_the_topology_says_so(start, server_kind):
     nodes = start(2, kind=server_kind, extra=QUICK)
     nodes.ok(1, "CONFIG", "SET", "masterauth", "closed")

@@ -1,0 +1,86 @@
+"""What is asked of the nodes before one gets another's keys. The nodes are scripted."""
+
+from __future__ import annotations
+
+import pytest
+
+from clusterboot.core.application.replication_logins import CERTIFICATE_LOGIN
+from clusterboot.core.observe.fit_nodes import unfit_node_problems
+from clusterboot.core.plan.steps import Replicate
+from clusterboot.topology import Tls
+from clusterboot.wire.replies import Rejected
+from tests.core.up.model import Fleet, play, topology_of, up
+from tests.models.world import Server, World
+
+PAIR = topology_of("ab")
+NOAUTH = Rejected("NOAUTH Authentication required.")
+WRONGPASS = Rejected("WRONGPASS invalid username-password pair or user is disabled.")
+DENIED = Rejected("NOPERM User default has no permissions to run the 'get' command")
+MOVED = Rejected("MOVED 1 192.0.2.1:6379")
+
+
+def scripted(replies):
+    """Return a and b. `replies` has each node's answers, by the first words of the command."""
+    fleet = Fleet("ab")
+    fleet.tls = None
+
+    def answer(name, command):
+        line = " ".join(command)
+        return next((reply for start, reply in replies.get(name, {}).items() if line.startswith(start)), None)
+
+    fleet.instead = answer
+    return fleet
+
+
+def codes(fleet):
+    views = World(Server("a"), Server("b")).views()
+    run = play(lambda tell: unfit_node_problems(fleet, PAIR, views, [Replicate("b", "a")], acted=False))
+    return [problem.code for problem in run.ended]
+
+
+def hidden(reply_to_get, **others):
+    return {"ACL LIST": Rejected("NOPERM no"), "GET": reply_to_get, **others}
+
+
+@pytest.mark.parametrize("dry_run", [False, True])
+def test_up_changes_nothing_if_a_new_replica_would_expose_the_keys(dry_run):
+    fleet = scripted({"a": {"ACL LIST": ["user default on #a1 ~* +@all"]}})
+    assert up(fleet, PAIR, dry_run=dry_run).codes == ["user-open"]
+    assert fleet.changes == []
+
+
+@pytest.mark.parametrize(
+    ("reply", "is_open"),
+    [
+        (NOAUTH, False),
+        (DENIED, False),
+        (Rejected("NOPERM this user has no permissions to run the 'get' command or its subcommand"), False),
+        (Rejected("NOPERM No permissions to access a key"), True),
+        (Rejected("NOPERM this user has no permissions to access one of the keys used as arguments"), True),
+        (Rejected("CLUSTERDOWN Hash slot not served"), True),
+        (MOVED, True),
+        ("value", True),
+    ],
+)
+def test_a_node_that_hides_its_users_is_asked_for_a_key(reply, is_open):
+    assert codes(scripted({"a": hidden(NOAUTH), "b": hidden(reply)})) == ["user-open"] * is_open
+    assert codes(scripted({"a": hidden(reply), "b": hidden(MOVED)})) == ["user-open"] * (not is_open)
+
+
+def test_equal_rules_pass_if_only_one_node_hides_them():
+    no_key = Rejected("NOPERM No permissions to access a key")
+    listed = {"ACL LIST": ["user default on nopass -@all +get"], "GET": no_key}
+    assert codes(scripted({"a": listed, "b": hidden(no_key)})) == []
+
+
+@pytest.mark.parametrize(
+    ("setting", "logs_in"),
+    [([CERTIFICATE_LOGIN, "CN"], True), (DENIED, True), ([CERTIFICATE_LOGIN, "off"], False), ([], False)],
+)
+def test_the_user_of_a_certificate_is_not_taken_for_the_default_user(setting, logs_in):
+    fleet = scripted(
+        {"a": hidden(MOVED, AUTH=WRONGPASS, CONFIG=setting), "b": hidden(MOVED, AUTH="OK", CONFIG=setting)}
+    )
+    fleet.tls = Tls(cert="admin.crt")
+    assert codes(fleet) == ["user-open"] * logs_in
+    assert any(sent.command[0] == "AUTH" for sent in fleet.sent) == logs_in
