@@ -111,8 +111,13 @@ class _Shard(NamedTuple):
 
     @property
     def may_follow_promotion(self) -> bool:
-        """Whether the source was promoted, and no replica at risk has had a write since it started."""
-        return was_promoted(self.source) and all(map(is_unchanged_since_load, self.at_risk))
+        """Whether the source has replaced a primary, and no replica at risk has had a write since its start.
+
+        A replica that has restarted shows no trace of its promotion. But only a primary is asked for syncs.
+        """
+        replicas = (view for view in self.members if view.me.is_replica)
+        has_former_primary = any(to_int(replica.info.get("sync_full", "")) for replica in replicas)
+        return has_former_primary and all(map(is_unchanged_since_load, self.at_risk))
 
     @property
     def has_sync_begun(self) -> bool:

@@ -270,12 +270,13 @@ def test_if_new_writes_may_explain_a_difference_the_operator_may_release_the_hol
     assert RELEASE not in str(problem.commands), "no script may release it"
 
 
-PROMOTED = {"total_net_repl_input_bytes": "9", "master_replid2": "its own"}
+PROMOTED = {"master_replid2": "0" * 40, "second_repl_offset": "-1"}
+DEMOTED = RESTARTED | {"master_replid": "its own", "master_link_down_since_seconds": "-1", "sync_full": "1"}
 DELETED = KeyDifference(9, missing=3, source_only=6, complete=True)
 
 
 def test_after_a_promotion_the_operator_may_release_the_hold_instead_of_merging_deleted_keys():
-    [problem] = newer_replica_problems(held(waiting(DELETED, PROMOTED, RESTARTED | {"master_replid": "x"})))
+    [problem] = newer_replica_problems(held(waiting(DELETED, PROMOTED, DEMOTED)))
     condition, line, *merge = problem.server_steps.splitlines()
     assert condition == (
         "if you have just promoted a because 'status' advised it, copy the data directory of its replicas to "
@@ -286,9 +287,9 @@ def test_after_a_promotion_the_operator_may_release_the_hold_instead_of_merging_
     assert RELEASE not in str(problem.commands), "no script may release it"
 
 
-def test_a_former_primary_that_took_writes_before_the_promotion_is_merged():
-    written = RESTARTED | WRITTEN | {"master_replid": "x"}
-    [problem] = newer_replica_problems(held(waiting(DELETED, PROMOTED, written)))
+@pytest.mark.parametrize("change", [WRITTEN, {"sync_full": "0"}], ids=["it took writes", "it was no primary"])
+def test_any_other_replica_is_merged(change):
+    [problem] = newer_replica_problems(held(waiting(DELETED, PROMOTED, DEMOTED | change)))
     assert RELEASE not in problem.server_steps
 
 
