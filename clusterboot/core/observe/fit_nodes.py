@@ -2,19 +2,29 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Iterable
+from dataclasses import replace
 from functools import partial
 
 from clusterboot.base.causes import Cause
 from clusterboot.core.application.replication_logins import CERTIFICATE_LOGIN
-from clusterboot.core.nodes.views import Views
+from clusterboot.core.nodes.parsing import parse_info
+from clusterboot.core.nodes.views import View, Views
 from clusterboot.core.observe.setups import ACL_LIST, users_by_node
-from clusterboot.core.safety.fitness import Setup, transfer_refusals, transfers
+from clusterboot.core.safety.fitness import (
+    Setup,
+    count_missing_keys,
+    may_have_evicted,
+    transfer_refusals,
+    transfers,
+)
 from clusterboot.errors import Exit, NodeFailed, Problem
 from clusterboot.topology import Topology
 from clusterboot.wire.ask import Asker, ask_all, ask_each
 from clusterboot.wire.replies import Command, Rejected, explain_reply, parse_config
 
+_KEY_COUNT_SAMPLES = 10
 _LOG_IN_AS_DEFAULT: Command = ("AUTH", "default", "not-a-password")  # a user with nopass accepts any
 _READ_A_KEY: Command = ("GET", "{no-such-key}")
 
@@ -30,8 +40,29 @@ async def unfit_node_problems(
     planned = transfers(steps, views)
     names = {name for transfer in planned for name in (transfer.source, transfer.target)}
     setups = await read_logins(fleet, views.only(names))
+    for primary, replica, is_failover in planned:
+        if is_failover and may_have_evicted(views[replica], views[primary]):
+            missing_keys = await _count_missing_keys(fleet, views[replica], views[primary])
+            setups[replica] = setups[replica]._replace(missing_keys=missing_keys)
     refusals = transfer_refusals(planned, setups, topology)
     return [problem._replace(exit=Exit.NODE) for problem in refusals] if acted else refusals
+
+
+async def _count_missing_keys(fleet: Asker, replica: View, primary: View) -> int:
+    """Return `count_missing_keys` from the best of a few samples, because writes make each one less exact."""
+
+    async def read(view: View) -> View:
+        [reply] = await fleet.ask(view.name, ("INFO",))
+        info, databases = parse_info(reply)
+        return replace(view, info=info, databases=databases)
+
+    counts = []
+    for _ in range(_KEY_COUNT_SAMPLES):
+        replica, primary = await asyncio.gather(read(replica), read(primary))
+        if replica.key_count >= primary.key_count:
+            return 0
+        counts.append(count_missing_keys(replica, primary))
+    return max(counts)
 
 
 async def read_logins(fleet: Asker, views: Views) -> dict[str, Setup]:

@@ -16,12 +16,13 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from clusterboot.base.command_lines import call_line, quote_argument
-from clusterboot.base.wording import megabytes
+from clusterboot.base.wording import count_of, megabytes
 from clusterboot.core.application.acl_list import Users
 from clusterboot.core.application.settings import persistence_of, settings_of
 from clusterboot.core.nodes.masterauth import primary_by_replica
-from clusterboot.core.nodes.memory import memory_and_limit
-from clusterboot.core.nodes.views import View, Views
+from clusterboot.core.nodes.memory import NEARLY_FULL_PERCENT, memory_and_limit, percent_full
+from clusterboot.core.nodes.replication_history import is_in_sync_with
+from clusterboot.core.nodes.views import View, Views, to_int
 from clusterboot.core.plan.steps import Detach, Failover, MoveSlots, Replicate
 from clusterboot.errors import Problem, node_problem, refusal
 from clusterboot.topology import Auth, Topology
@@ -29,18 +30,22 @@ from clusterboot.topology import Auth, Topology
 _DEFAULT_USER = "default"
 # The results of `persistence_of`, from the weakest to the strongest.
 _PERSISTENCE = ("", "save", "appendonly")
+# No write creates a key with fewer bytes in the replication stream. MSET comes closest.
+_MIN_BYTES_PER_KEY = 12
 
 
 class Setup(NamedTuple):
     """A node's settings and users. `settings` or `users` is empty if the node does not show them.
 
     `needs_no_login` says whether a connection may read keys without a login; None if that was not tried.
+    `missing_keys` is set for a replica that is about to take over (see `count_missing_keys`).
     """
 
     view: View
     settings: Mapping[str, str]
     users: Users
     needs_no_login: bool | None = None
+    missing_keys: int = 0
 
     @property
     def open_users(self) -> set[str]:
@@ -109,7 +114,11 @@ def transfer_refusals(
         target = setups[transfer.target]
         for user in _opened_users(target, [source], topology):
             refusals.setdefault((transfer.target, user), _open_user_refusal(transfer, user))
-        if transfer.is_failover and (shortage := _memory_shortage(target.view, [source.view])):
+        if not transfer.is_failover:
+            continue
+        if target.missing_keys:
+            refusals.setdefault((transfer.target, None), _evicted_refusal(target, source.view))
+        if shortage := _memory_shortage(target.view, [source.view]):
             refusals.setdefault((transfer.target, None), _memory_refusal(transfer, shortage))
     return list(refusals.values())
 
@@ -126,7 +135,7 @@ def weakened_problems(
     # Shards may differ in size, so only the node's own shard shows how much memory it needs.
     former = [other.view for other in others if other.view.name == name]
     if shortage := _memory_shortage(node.view, [primary, *former]):
-        problems.append(_shrunk_problem(name, shortage))
+        problems.append(_shrunk_problem(node.view, shortage))
     weakest = min(others, key=lambda other: other.durability)
     if _persists_less(node, weakest):
         problems.append(_lost_persistence_problem(node, weakest))
@@ -188,6 +197,37 @@ def _memory_shortage(node: View, others: Sequence[View]) -> _Shortage | None:
     return _Shortage(limit, used, primary_limit or 0)
 
 
+def may_have_evicted(replica: View, primary: View) -> bool:
+    """Whether a replica may have evicted keys that its primary keeps (replica-ignore-maxmemory no).
+
+    Neither that setting nor evicted_keys tells, because a restart resets both, and brings back no key. If
+    both nodes are full, they are a cache, which gives up keys anyway.
+    """
+    if replica.info.get("maxmemory_policy", "noeviction") == "noeviction":
+        return False
+    if _is_nearly_full(replica) and _is_nearly_full(primary):
+        return False
+    # After an atomic move, each node deletes the moved keys at its own pace.
+    is_trimming = to_int(primary.cluster.get("cluster_slot_migration_active_trim_running", "")) > 0
+    return is_in_sync_with(replica.info, primary.info) and not is_trimming
+
+
+def _is_nearly_full(view: View) -> bool:
+    used, limit = memory_and_limit(view)
+    return bool(used and limit and percent_full(used, limit) >= NEARLY_FULL_PERCENT)
+
+
+def count_missing_keys(replica: View, primary: View) -> int:
+    """Return how many of its primary's keys a replica lacks, beyond those that its lag can explain.
+
+    Each view must have its offset and its keys from the same reply.
+    """
+    lag = to_int(primary.info.get("master_repl_offset", "")) - replica.repl_offset
+    if lag < 0 or not is_in_sync_with(replica.info, primary.info):
+        return 0  # a later write may have deleted any number of keys
+    return max(0, primary.key_count - replica.key_count - lag // _MIN_BYTES_PER_KEY)
+
+
 def _persists_less(node: Setup, other: Setup) -> bool:
     may_have_save_points = "save" not in node.known_settings  # it rejects CONFIG
     if may_have_save_points and persistence_of(other.known_settings) == "save":
@@ -214,6 +254,23 @@ def _memory_refusal(transfer: Transfer, shortage: _Shortage) -> Problem:
     return refusal("too-little-memory", f"{target} {shortage.phrase}.", node=target, peer=source, hint=hint)
 
 
+def _evicted_refusal(replica: Setup, primary: View) -> Problem:
+    name = replica.view.name
+    message = f"{name} lacks at least {count_of(replica.missing_keys, 'key')} of {primary.name}, probably "
+    message += "because it has evicted keys, so it cannot take over."
+    _, limit = memory_and_limit(primary)
+    hint = f"{_full_sync_repair(limit or 0)}. Then rerun the same command"
+    return refusal("too-little-memory", message, node=name, peer=primary.name, hint=hint)
+
+
+def _full_sync_repair(limit: int) -> str:
+    # With its dump.rdb, a replica would only catch up on the writes that it has missed.
+    repair = (
+        f"set 'maxmemory {limit}' in its config file. For a full sync, stop it, delete its dump.rdb and any "
+    )
+    return repair + "AOF, and start it"
+
+
 def _opened_problem(name: str, user: str) -> Problem:
     hint = f"restore that user's password and rules in the config or ACL files, and restart {name} again. "
     # Name no command. One that dropped only the password would leave the other nodes' rules open to anybody.
@@ -221,8 +278,12 @@ def _opened_problem(name: str, user: str) -> Problem:
     return _weakened_problem(name, _open_phrase(user), hint)
 
 
-def _shrunk_problem(name: str, shortage: _Shortage) -> Problem:
-    repair = _set_again(name, f"maxmemory {shortage.primary_limit}")
+def _shrunk_problem(node: View, shortage: _Shortage) -> Problem:
+    name = node.name
+    if node.me.is_replica and to_int(node.info.get("evicted_keys", "")):  # since its restart, so as a replica
+        repair = _full_sync_repair(shortage.primary_limit)
+    else:
+        repair = _set_again(name, f"maxmemory {shortage.primary_limit}")
     hint = _repair_or_spread(repair, [f"CONFIG SET maxmemory {shortage.limit}"])
     return _weakened_problem(name, shortage.phrase, hint)
 

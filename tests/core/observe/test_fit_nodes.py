@@ -5,8 +5,9 @@ from __future__ import annotations
 import pytest
 
 from clusterboot.core.application.replication_logins import CERTIFICATE_LOGIN
+from clusterboot.core.nodes.parsing import parse_info
 from clusterboot.core.observe.fit_nodes import unfit_node_problems
-from clusterboot.core.plan.steps import Replicate
+from clusterboot.core.plan.steps import Failover, Replicate
 from clusterboot.topology import Tls
 from clusterboot.wire.replies import Rejected
 from tests.core.up.model import Fleet, play, topology_of, up
@@ -84,3 +85,38 @@ def test_the_user_of_a_certificate_is_not_taken_for_the_default_user(setting, lo
     fleet.tls = Tls(cert="admin.crt")
     assert codes(fleet) == ["user-open"] * logs_in
     assert any(sent.command[0] == "AUTH" for sent in fleet.sent) == logs_in
+
+
+def replica_problems(replica, primary=()):
+    """Return why b cannot take over from a, which has 1,000 keys. The arguments change their INFO."""
+    usual = {"maxmemory_policy": "allkeys-lru", "used_memory": 50, "maxmemory": 100, "master_replid": "same"}
+    usual |= {"master_link_status": "up", "master_repl_offset": 90_000, "slave_repl_offset": 90_000}
+    infos = {"a": usual | {"db0": "keys=1000", **dict(primary)}, "b": usual | {"db0": "keys=900", **replica}}
+    texts = {name: "".join(f"{key}:{info[key]}\r\n" for key in info) for name, info in infos.items()}
+    world = World(*(Server(name, info=parse_info(text)[0]) for name, text in texts.items()))
+    fleet = scripted({name: {"INFO": text} for name, text in texts.items()})
+    steps = [Failover("b", "a")]
+    return play(lambda tell: unfit_node_problems(fleet, PAIR, world.views(), steps, acted=False)).ended
+
+
+@pytest.mark.parametrize("replica", [{}, {"maxmemory": 40}], ids=["its limit was raised", "it is still low"])
+def test_a_replica_that_lacks_keys_needs_a_full_sync(replica):
+    [problem] = replica_problems(replica)
+    assert (problem.code, problem.message) == (
+        "too-little-memory",
+        "b lacks at least 100 keys of a, probably because it has evicted keys, so it cannot take over.",
+    )
+    assert problem.hint.startswith("set 'maxmemory 100' in its config file. For a full sync, stop it, delete")
+
+
+@pytest.mark.parametrize(
+    ("replica", "primary"),
+    [
+        pytest.param({"db0": "keys=1000", "evicted_keys": 5000}, {}, id="the former primary of a cache"),
+        pytest.param({"used_memory": 99}, {"used_memory": 101}, id="a full cache"),
+        pytest.param({"slave_repl_offset": 88_000}, {}, id="it lags"),
+        pytest.param({"slave_repl_offset": 90_020, "db0": "keys=0"}, {}, id="it was read after FLUSHALL"),
+    ],
+)
+def test_other_replicas_may_take_over(replica, primary):
+    assert replica_problems(replica, primary) == []

@@ -85,10 +85,10 @@ def test_a_node_without_a_password_joins_if_the_topology_says_so(start, server_k
     assert nodes.ok(1, "ROLE")[0] == "slave"
 
 
-def full_shard(start, kind, *options):
+def full_shard(start, kind, options=()):
     """Return a primary with 20 MB of keys that can be evicted, and its replica."""
-    extra = (*QUICK, "--maxmemory-policy", "allkeys-lru", *options)
-    nodes = start(2, kind=kind, node_timeout=1000, extra=extra, slowlog=False)
+    cache = (*QUICK, "--maxmemory-policy", "allkeys-lru")
+    nodes = start(2, kind=kind, node_timeout=1000, extra=lambda _: (*cache, *options), slowlog=False)
     nodes.configure({"maxmemory": "100mb"})
     file = layout(nodes, "0-16383", 0)
     nodes.ready_up(file)
@@ -117,7 +117,7 @@ def test_a_replica_with_too_little_memory_takes_over_only_from_a_lost_primary(st
 
 
 def test_roll_stops_at_a_smaller_maxmemory_and_shrinks_a_cache_once_all_nodes_have_it(start, server_kind):
-    nodes, file = full_shard(start, server_kind, "--maxmemory", "12mb")
+    nodes, file = full_shard(start, server_kind, ["--maxmemory", "12mb"])
     unit = Unit(nodes)
     stopped = roll(unit, file, exit=5)
     assert (stopped.named(), nodes.ok(0, "DBSIZE")) == ([("weaker-after-restart", "n1", None)], 200)
@@ -127,6 +127,24 @@ def test_roll_stops_at_a_smaller_maxmemory_and_shrinks_a_cache_once_all_nodes_ha
     roll(unit, file, "--since", since_of(problem))
     assert sorted(unit.restarted) == sorted(nodes.addresses)
     assert 0 < nodes.ok(1, "DBSIZE") < 200
+
+
+@pytest.mark.about("moving")
+def test_a_replica_that_has_evicted_keys_takes_over_only_after_a_full_sync(start, server_kind):
+    options = ["--replica-ignore-maxmemory", "no", "--maxmemory", "12mb"]
+    nodes, file = full_shard(start, server_kind, options)
+    unit = Unit(nodes)
+    [problem] = problems(roll(unit, file, exit=5))
+    assert "full sync" in problem["hint"]
+    nodes.ok(1, "CONFIG", "SET", "maxmemory", "100mb")
+    assert roll(unit, file, "--since", since_of(problem), exit=3).codes() == ["too-little-memory"]
+
+    options[-1] = "100mb"
+    nodes.servers.crash(1)
+    (nodes.servers.home(1) / "dump.rdb").unlink(missing_ok=True)
+    nodes.servers.restart(1)
+    roll(unit, file, "--since", since_of(problem))
+    assert [nodes.ok(index, "DBSIZE") for index in range(2)] == [200, 200]
 
 
 @pytest.mark.parametrize(
@@ -183,3 +201,4 @@ def test_an_aof_on_one_node_of_each_shard_survives_single_restarts_and_reruns(st
         roll(unit, file, "--since", LONG_AGO, "--dry-run")
         roll(unit, file, "--dry-run")
     assert len(unit.restarted) == 4
+    assert [nodes.ok(index, "ROLE")[0] for index in range(2)] == ["master"] * 2
