@@ -302,7 +302,7 @@ def roll(page: Page, result: results.RollResult, commands: Mapping[str, str]) ->
         summary = forecast.summary(forecast_roll(result))
         page.line(("Dry run", HEADING), f": {count_of(restart_count, 'restart')}; {summary}")
     elif not restart_count:
-        page.line(("● Primaries spread out again", _SUCCESS), f": all nodes are done{version}")
+        page.line(("● Primaries switched back", _SUCCESS), f": all nodes are done{version}")
     else:
         restarted = count_of(restart_count, "node")
         page.line((f"● {restarted} restarted", _SUCCESS), f" in {format_seconds(result.seconds)}{version}")

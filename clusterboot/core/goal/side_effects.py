@@ -45,24 +45,6 @@ def lost_aof_warnings(topology: Topology, forecast: Forecast, views: Views) -> I
     yield warning("aof-given-up", message, lacking[0], hint=hint).with_remarks(PERSISTENCE_CAUTION)
 
 
-def endangered_aof_warnings(replaced: Iterable[str], views: Views) -> Iterator[Problem]:
-    """Yield a warning if a replica without an AOF may replace a primary that has one.
-
-    Any shard with a node in `replaced` may fail over. `roll` chooses each successor as it goes, so a forecast
-    cannot tell which replica it will be.
-    """
-    with_aof = _nodes_with_aof(views)
-    primaries = with_aof.intersection(views.primary_of(views[name]).name for name in replaced)
-    without_aof = [view for name, view in views.items() if name not in with_aof]
-    lacking = [view.name for view in without_aof if views.primary_of(view).name in primaries]
-    if not lacking:
-        return
-    message = "a replica without an AOF may replace a primary that has one, so that a power cut loses more "
-    message += f"writes: {join_few(lacking)}."
-    hint = f"set 'appendonly yes' on every replica, {THEN_IN_FILES}"
-    yield warning("aof-given-up", message, lacking[0], hint=hint).with_remarks(PERSISTENCE_CAUTION)
-
-
 def _nodes_with_aof(views: Views) -> set[str]:
     return {name for name, view in views.items() if view.info.get("aof_enabled") == "1"}
 

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 
 from clusterboot.base.causes import Cause
 from clusterboot.core.control.lock import expiry_warnings, find_other_run
+from clusterboot.core.nodes.masterauth import masterauth_refusals
 from clusterboot.core.nodes.views import Views
 from clusterboot.core.observe.fit_nodes import unfit_node_problems
 from clusterboot.core.observe.look import look_at
@@ -86,6 +87,18 @@ async def check_successors(
     """Raise an error if a failover in `steps` would risk keys or lock clients out."""
     raise_problems(await unfit_node_problems(request.fleet, request.topology, views, steps, acted=acted))
     await check_users(request.fleet, request.topology, views, steps, warn, acted=acted)
+
+
+async def unfit_successors(request: RollRequest, steps: Iterable[Failover], views: Views) -> set[str]:
+    """Return the nodes whose failover in `steps` would be refused. Raises NodeFailed."""
+    unfit = set()
+    for step in steps:
+        try:
+            raise_problems(masterauth_refusals({step.peer: step.node}, views, request.topology.nodes))
+            await check_successors(request, [step], views, warn=lambda problems: None, acted=False)
+        except Refused:
+            unfit.add(step.node)
+    return unfit
 
 
 def check_next_steps(request: RollRequest, steps: Sequence[Step], views: Views) -> None:

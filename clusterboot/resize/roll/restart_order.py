@@ -2,7 +2,7 @@
 
     each group of several nodes:  failovers away from the group → the group
     each shard's other nodes:     its replicas → a failover → the former primary
-    at the end:                   the failovers that spread the primaries out again
+    at the end:                   the failovers that restore the primaries' persistence and spread
 
 If a primary has no replica, its slots are first moved to the other primaries. Each step is chosen from a new
 look, so a resumed run needs no record of the steps. A node is done if it has started since a given time. If
@@ -12,6 +12,7 @@ no time is given, a node is done if it runs the newest version while some other 
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from types import MappingProxyType
 from typing import NamedTuple
 
 from clusterboot.base.addresses import BUS_PROTECTED_MODE
@@ -33,11 +34,14 @@ Group = tuple[str, ...]
 class SwitchBack(NamedTuple):
     """At the end of a run, the shards of `nodes` may fail over until the spread is as good as `enough`.
 
-    None stands for the best possible spread.
+    None stands for the best possible spread. But first, each shard gets a primary with the lowest of its
+    `ranks` (`durability.Durability.ranks`). No `unfit` node takes over.
     """
 
     nodes: frozenset[str] = frozenset()
     enough: Spread | None = None
+    ranks: Mapping[str, int] = MappingProxyType({})
+    unfit: frozenset[str] = frozenset()
 
 
 _NO_SWITCH_BACK = SwitchBack()
@@ -117,7 +121,7 @@ def plan_restarts(
     switch_back: SwitchBack = _NO_SWITCH_BACK,
 ) -> tuple[Step, ...]:
     """Return all remaining steps, in order. The nodes in `done` need no restart."""
-    planner = _Planner(topology, views, done)
+    planner = _Planner(topology, views, done, switch_back.ranks)
     planner.restart_groups(groups)
     planner.restart_single_nodes()
     planner.switch_back(switch_back)
@@ -127,7 +131,9 @@ def plan_restarts(
 class _Planner:
     """Collects the steps, and tracks the roles and versions that the nodes will have after them."""
 
-    def __init__(self, topology: Topology, views: Views, done: Collection[str]) -> None:
+    def __init__(
+        self, topology: Topology, views: Views, done: Collection[str], durability_ranks: Mapping[str, int]
+    ) -> None:
         self.steps: list[Step] = []
         self._nodes = {node.name: node for node in topology.nodes}
         self._done = set(done)
@@ -136,6 +142,7 @@ class _Planner:
         # The topology has the bars from the start of the run, because a restart drops one set at runtime.
         self._barred = topology.barred.union(name for name, view in views.items() if is_barred(view))
         self._priorities = {name: view.replica_priority for name, view in views.items()}
+        self._durability_ranks = {name: durability_ranks.get(name, 0) for name in views}
         self._owners = {name for name, view in views.items() if view.me.slots}
         self._replicas: dict[str, list[str]] = {}  # by primary
         for name, view in views.items():
@@ -195,18 +202,28 @@ class _Planner:
             self._restart(primary)
 
     def switch_back(self, goal: SwitchBack) -> None:
-        """Add the failovers that spread out the primaries. They stay within a version, and respect bars."""
+        """Add the failovers to the nodes that persist best, and among those, that spread the primaries."""
         candidates = {}
         for primary, replicas in self._replicas.items():
             if primary not in self._owners or goal.nodes.isdisjoint((primary, *replicas)):
                 continue
-            equals = [name for name in replicas if self._versions[name] == self._versions[primary]]
-            eligible = [name for name in equals if name not in self._barred]
-            eligible.sort(key=lambda name: self._priorities[name])
-            candidates[primary] = [primary, *eligible]
+            allowed = [name for name in replicas if name not in self._barred | goal.unfit]
+            able = [name for name in allowed if self._release(name) <= self._release(primary)]
+            able.sort(key=lambda name: self._priorities[name])
+            best = min((primary, *able), key=lambda name: self._durability_ranks[name])  # the first of equals
+            candidates[primary] = [name for name in (primary, *able) if self._are_alike(name, best)]
         for primary, successor in self._choose(candidates, goal.enough).items():
             if successor != primary:
                 self._fail_over(primary, successor)
+
+    def _are_alike(self, first: str, second: str) -> bool:
+        persist_alike = self._durability_ranks[first] == self._durability_ranks[second]
+        return persist_alike and self._versions[first] == self._versions[second]
+
+    def _release(self, name: str) -> tuple[object, ...]:
+        """Return a node's version without the patch level. A replica cannot sync with a newer release."""
+        is_valkey, version = self._versions[name]
+        return is_valkey, version[:2]
 
     def _successors(self, eligible: Mapping[str, Sequence[str]]) -> dict[str, str]:
         """Choose one of each primary's `eligible` replicas: by `_rank`, and then by zone and host."""
@@ -218,14 +235,9 @@ class _Planner:
         return self._choose(candidates)
 
     def _rank(self, replica: str) -> tuple[object, ...]:
-        """Return a replica's rank as a successor. The lowest wins.
-
-        The version comes first, because an older replica cannot sync with a newer primary, unless only the
-        patch level differs.
-        """
-        is_valkey, version = self._versions[replica]
-        major_and_minor = version[:2]
-        return is_valkey, major_and_minor, replica in self._barred, self._priorities[replica], version
+        """Return a replica's rank as a successor. The lowest wins."""
+        by_settings = (replica in self._barred, self._priorities[replica], self._durability_ranks[replica])
+        return self._release(replica), by_settings, self._versions[replica]
 
     def _choose(
         self, candidates: Mapping[str, Sequence[str]], enough: Spread | None = None
@@ -253,6 +265,26 @@ class _Planner:
         self.steps.append(Restart(name, emptied=name in self._owners and not group, group=group))
         self._done.add(name)
         self._versions[name] = self._newest  # the restart may upgrade it
+
+
+def switch_back_steps(steps: Sequence[Step]) -> list[Failover]:
+    """Return the failovers that follow the last restart."""
+    failovers = []
+    for step in steps:
+        if isinstance(step, Failover):
+            failovers.append(step)
+        else:
+            failovers.clear()
+    return failovers
+
+
+def primaries_after(steps: Iterable[Step], views: Views) -> list[str]:
+    """Return the nodes that own slots after `steps`."""
+    owners = [view.name for view in views.primaries if view.me.slots]
+    for step in steps:
+        if isinstance(step, Failover):
+            owners[owners.index(step.peer)] = step.node
+    return owners
 
 
 def barred_warnings(steps: Sequence[Step], views: Views) -> Iterator[Problem]:

@@ -11,7 +11,8 @@ A group is all nodes that get the same command: one node, or all nodes of a host
                  rejoined, the cluster is Ready again, and the group's AOFs are complete
     compare      the nodes' users and settings with those from before their restart, and stop if a node is
                  weakened (`safety/fitness`)
-    switch back  at the end, until the primaries are spread over zones and hosts as well as at the start
+    switch back  at the end, until the primaries persist their keys as well as at the start, and are as well
+                 spread over zones and hosts
 
 After each step, `roll` polls the nodes again, and stops if anything seems wrong. `roll/restart_order` chooses
 the next step. `roll` calls `up` to wait for Ready, and to move the slots off a primary that has no replica.
@@ -19,13 +20,14 @@ the next step. `roll` calls `up` to wait for Ready, and to move the slots off a 
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+import asyncio
+from collections.abc import AsyncIterator, Collection, Sequence
+from contextlib import asynccontextmanager
 from dataclasses import replace
 
 from clusterboot import errors
 from clusterboot.base.wording import count_of
 from clusterboot.core.control.grace import on_early_exit
-from clusterboot.core.goal.side_effects import endangered_aof_warnings
 from clusterboot.core.keys.unserved_keys import count_unserved_keys, unserved_warnings
 from clusterboot.core.nodes.views import Views
 from clusterboot.core.plan.steps import Failover, Restart
@@ -49,6 +51,7 @@ from clusterboot.resize.roll.restart_order import (
     upgrade_note,
 )
 from clusterboot.resize.roll.resume import finish_last_restart
+from clusterboot.resize.roll.switching_back import SwitchingBack
 from clusterboot.resize.roll.up_runs import current_views, holding_lock, run_up, wait_until_ready
 from clusterboot.wire.ask import now
 
@@ -70,7 +73,7 @@ async def roll(request: RollRequest) -> RollResult:
         await run.check(views)
         if request.dry_run:
             return run.forecast(views)
-        async with holding_lock(run.request, views) as locked:
+        async with holding_lock(run.request, views) as locked, run.warning_if_stopped():
             run.request = locked
             await run.save_unserved_keys()
             await run.restart_groups()
@@ -90,7 +93,7 @@ class _Run:
         self._failovers = Failovers(request, self._log.warnings.add)
         self._selected = frozenset(request.nodes or request.topology.names)
         self._finished: frozenset[str] = frozenset()  # the selected nodes that are done
-        self._switch_back = SwitchBack()
+        self._switching_back: SwitchingBack  # set by `first_look`
         self._to_recheck: Collection[Group] = ()  # see `_check_earlier_run`
 
     @property
@@ -100,9 +103,12 @@ class _Run:
         return not_selected | self._finished
 
     def _plan(self, views: Views) -> tuple[Step, ...]:
+        return self._plan_with(views, self._switching_back.goal)
+
+    def _plan_with(self, views: Views, switch_back: SwitchBack) -> tuple[Step, ...]:
         request = self.request
         return restart_order.plan_restarts(
-            request.topology, views, self._skipped, request.groups, self._switch_back
+            request.topology, views, self._skipped, request.groups, switch_back
         )
 
     async def first_look(self) -> Views:
@@ -123,7 +129,8 @@ class _Run:
         skipped = self._skipped
         self._result = self._result._replace(left=tuple(name for name in topology.names if name in skipped))
         resumed = request.since is not None or bool(self._finished)
-        self._switch_back = restart_order.switch_back_for(topology, views, request.affected, resumed=resumed)
+        self._switching_back = SwitchingBack(self.request, views, self._finished, resumed=resumed)
+        await self._switching_back.update(views, self._plan_with)
         await self._failovers.note_primaries(view.name for view in views.primaries if view.me.slots)
         if resumed:
             await self._failovers.resume(views.only(self._finished), self._plan(views))
@@ -134,7 +141,6 @@ class _Run:
         steps = self._plan(views)
         await self._check_earlier_run(steps, views)
         await check_plan(self.request, steps, views, self._log.warnings)
-        self._log.warnings.add(endangered_aof_warnings(self._switch_back.nodes, views))
         self._result = await _save_unserved(self.request, self._result, views, dry_run=True)
 
     async def _check_earlier_run(self, steps: Sequence[Step], views: Views) -> None:
@@ -159,7 +165,17 @@ class _Run:
                 self.request.report(Note(note))
                 break  # once is enough
         self._log.warnings.add(barred_warnings(steps, views))
+        self._log.warnings.add(self._switching_back.warnings_after(steps))
         return self.result()._replace(steps=steps)
+
+    @asynccontextmanager
+    async def warning_if_stopped(self) -> AsyncIterator[None]:
+        """If the block stops early, warn about the shards that have yet to switch back."""
+        try:
+            yield
+        except (errors.ClusterbootError, asyncio.CancelledError):
+            self._log.warnings.add(await self._switching_back.early_stop_warnings())
+            raise
 
     async def save_unserved_keys(self) -> None:
         """Save the keys that a restart would delete."""
@@ -229,19 +245,25 @@ class _Run:
         self._update(await run_up(self.request, topology, rebalance=True))
 
     async def switch_back(self) -> None:
-        """Spread the primaries out again.
+        """Give the shards primaries that persist as before, and spread the primaries out again.
 
         These failovers are planned only once, because one of them may be useful only together with the next.
         """
         request = self.request
-        for step in self._plan(await current_views(request)):
+        views = await current_views(request)
+        await self._switching_back.update(views, self._plan_with)
+        ranks = self._switching_back.goal.ranks
+        steps = self._plan(views)
+        for step in steps:
             assert isinstance(step, Failover), "all nodes are done"
             views = await current_views(request)
             check_next_steps(request, [step], views)
             request.before_step()
-            request.report(Phase("roll", f"{describe_step(step)}, to spread the primaries"))
+            purpose = "spread the primaries" if ranks[step.node] == ranks[step.peer] else "persist as before"
+            request.report(Phase("roll", f"{describe_step(step)}, to {purpose}"))
             await self._fail_over(step, views)
             self._update(await run_up(request, request.topology))
+        self._log.warnings.add(self._switching_back.warnings_after(steps))
 
     def _update(self, up_result: UpResult) -> None:
         self._result = _with_up_result(self._result, up_result)

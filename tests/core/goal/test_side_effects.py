@@ -10,7 +10,6 @@ import pytest
 from clusterboot.core.goal.examine import examine
 from clusterboot.core.goal.forecast import forecast_run
 from clusterboot.core.goal.side_effects import (
-    endangered_aof_warnings,
     lost_aof_warnings,
     stopped_write_warnings,
 )
@@ -64,27 +63,6 @@ def test_fewer_primaries_with_an_aof_get_a_warning(shards, with_aof, keys, leave
     extended, goal, forecast = planned(world, file(world, staying, leave=leave, **keys))
     assert forecast.steps
     messages = [problem.message for problem in lost_aof_warnings(extended, forecast, goal.views)]
-    listed = "".join(messages).rpartition(": ")[2]
-    assert "".join(sorted(re.findall(r"\b\w\b", listed))) == named
-
-
-@pytest.mark.parametrize(
-    ("with_aof", "replaced", "named"),
-    [
-        pytest.param("ac", "ac", "bdgh", id="only on the primaries"),
-        pytest.param("abcd", "ac", "gh", id="and on the likely successors"),
-        pytest.param("abcdgh", "ac", "", id="everywhere"),
-        pytest.param("bd", "ac", "", id="on no primary"),
-        pytest.param("ac", "c", "dh", id="one shard restarts"),
-        pytest.param("ac", "g", "bg", id="a resumed run may switch back"),
-        pytest.param("ac", "", "", id="no shard fails over"),
-    ],
-)
-def test_a_roll_names_every_replica_that_could_give_up_an_aof(with_aof, replaced, named):
-    world = on_hosts("a1b2g3 c2d3h1")
-    for name in with_aof:
-        world[name].info["aof_enabled"] = "1"
-    messages = [problem.message for problem in endangered_aof_warnings(replaced, world.views())]
     listed = "".join(messages).rpartition(": ")[2]
     assert "".join(sorted(re.findall(r"\b\w\b", listed))) == named
 

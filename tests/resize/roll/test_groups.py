@@ -49,12 +49,12 @@ class Cluster:
         names = chosen.split() or self.topology.names
         return [group for group in find_groups(command.split(), self.topology, names) if {*group} & {*names}]
 
-    def plan(self, command, chosen="", done=(), resumed=False):
+    def plan(self, command, chosen="", done=(), resumed=False, **goal):
         groups = self.groups(command, chosen)
         views = self.world.views()
         skipped = {name for name in views if chosen and name not in chosen.split()}
         switch_back = switch_back_for(self.topology, views, frozenset().union(*groups), resumed=resumed)
-        return plan_restarts(self.topology, views, skipped.union(done), groups, switch_back)
+        return plan_restarts(self.topology, views, skipped.union(done), groups, switch_back._replace(**goal))
 
     def fail_over(self, step):
         new, old = self.world[step.node], self.world[step.peer]
@@ -232,3 +232,14 @@ def test_the_forecast_follows_a_shard_through_several_failovers():
     before = {"a": Place("primary", slots=slots("0")), "b": Place("replica", "a"), "c": Place("replica", "a")}
     steps = (Failover("b", "a"), Failover("a", "b"))
     assert "move" not in summary(Forecast(before, after=apply_steps(before, steps), steps=steps))
+
+
+def test_the_spread_chooses_only_among_nodes_that_persist_alike():
+    cluster = Cluster("a1 b2, a2 c1, b1 c2")
+    assert described(cluster.plan("x {host}", done=cluster.nodes, resumed=True)) == ["c1 takes over from a2"]
+    assert cluster.plan("x {host}", done=cluster.nodes, resumed=True, ranks={"c1": 1, "c2": 1}) == ()
+
+
+def test_the_replica_that_persists_best_takes_over():
+    steps = Cluster("a1 b1 c1").plan("x {name}", ranks={"b1": 1})
+    assert [step for step in steps if isinstance(step, Failover)] == [Failover("c1", "a1")]

@@ -325,12 +325,12 @@ def test_roll_refuses_wrong_commands_and_clusters_before_the_first_restart(start
         assert run("roll", file, *words, exit=2).err.startswith(f"error: {message}")
 
 
-def test_a_roll_says_that_it_ends_without_an_aof_and_resumes_after_a_refusal(start: Start) -> None:
+def test_a_roll_resumes_after_a_refusal_and_ends_on_the_node_with_the_aof(start: Start) -> None:
     two = start(2, kind="redis70", node_timeout=2000, extra=lambda index: QUICK if index else [*QUICK, *AOF])
     file = two.file(replicas=1)
     two.ready_up(file)
     unit = Unit(two)
-    assert "aof-given-up" in run("roll", file, "--dry-run", "-o", "json", *unit.command).codes("warnings")
+    assert "aof-given-up" not in run("roll", file, "--dry-run", "-o", "json", *unit.command).codes("warnings")
 
     def restart_and_require_a_replica(index: int) -> None:
         two.servers.restart(index)
@@ -339,7 +339,7 @@ def test_a_roll_says_that_it_ends_without_an_aof_and_resumes_after_a_refusal(sta
     unit.restart = restart_and_require_a_replica
     with unit.working():
         stopped = run("roll", file, "-o", "json", *unit.command, exit=5)
-        assert (stopped.codes(), "aof-given-up" in stopped.codes("warnings")) == (["writes-would-stop"], True)
+        assert stopped.codes() == ["writes-would-stop"]
         [problem] = stopped.json()["errors"]
         two.obey(file, problem)
         unit.restart = two.servers.restart
@@ -347,6 +347,7 @@ def test_a_roll_says_that_it_ends_without_an_aof_and_resumes_after_a_refusal(sta
         since = re.search(r"--since (\S+)", resume)[1]
         run("roll", file, "--since", since, *unit.command)
     assert unit.restarted == two.addresses[::-1], "each node has restarted once"
+    assert two.ok(0, "ROLE")[0] == "master"
 
 
 @pytest.mark.parametrize(

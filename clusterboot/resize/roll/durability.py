@@ -1,0 +1,69 @@
+"""Which node of a shard should be its primary, if the nodes persist their keys differently. Pure.
+
+Only the primary's files count in a power cut, because its replicas sync from it. So the most durable node is
+best. But some users leave the disk work to the replicas, so no primary should persist more than any did.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from typing import NamedTuple
+
+from clusterboot.base.wording import inflect, it_or_them, join_few
+from clusterboot.core.application.settings import PERSISTENCE_CAUTION, THEN_IN_FILES
+from clusterboot.core.goal.majority import original_primaries
+from clusterboot.core.nodes.versions import mixed_formats
+from clusterboot.core.nodes.views import Views
+from clusterboot.errors import Problem, warning
+from clusterboot.topology import Topology
+
+
+class Durability(NamedTuple):
+    """Each node's `fitness.Setup.durability`, and the `models`, which show how primaries should persist."""
+
+    levels: Mapping[str, int]
+    models: Collection[str]
+
+    def ranks(self) -> dict[str, int]:
+        """Return each node's rank as a primary. The lowest wins, and nodes that persist alike rank alike."""
+        wanted = max(self.levels[name] for name in self.models)
+        return {name: wanted - level if level <= wanted else level for name, level in self.levels.items()}
+
+
+def model_primaries(
+    topology: Topology, views: Views, finished: Collection[str], *, resumed: bool
+) -> set[str]:
+    """Return the primaries from before the roll. A resumed run returns every node that may be one."""
+    owners = {view.name for view in views.primaries if view.me.slots}
+    if not resumed:
+        return owners
+    untouched = {name for name in owners if views.shard_of(views[name]).isdisjoint(finished)}
+    pending = set(views).difference(finished)  # a former primary is the last of its shard to restart
+    likely = untouched or (owners & pending) or pending
+    if not likely:
+        return set(views)
+    # The earlier run may have promoted these nodes, and been stopped before the next restart.
+    return likely | original_primaries(topology, mixed_formats(views))
+
+
+def weaker_primary_warnings(
+    primaries: Iterable[str], durability: Durability, views: Views, *, is_finished: bool
+) -> Iterator[Problem]:
+    """Yield a warning for those `primaries` that persist less than the best node of their shard."""
+    ranks = durability.ranks()
+    weaker = []
+    for name in primaries:
+        best = min(views.shard_of(views[name]), key=lambda other: ranks[other])
+        if durability.levels[name] < durability.levels[best]:
+            weaker.append(name)
+    if not weaker:
+        return
+    message = f"after this run, a power cut loses more writes, because {join_few(weaker)} "
+    message += f"{inflect('persists', weaker)} less than {inflect('its', weaker)} replicas."
+    hint = f"give {it_or_them(weaker)} the replicas' appendonly and save, {THEN_IN_FILES}"
+    problem = warning("aof-given-up", message, weaker[0], hint=hint).with_remarks(PERSISTENCE_CAUTION)
+    yield (
+        problem
+        if is_finished
+        else problem.with_hint("resume the roll, which switches back at its end if it can")
+    )

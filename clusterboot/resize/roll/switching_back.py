@@ -1,0 +1,69 @@
+"""Keeps track of which nodes should be the primaries at the end of a roll, and warns if some are not."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Sequence
+
+from clusterboot.core.nodes.views import Views
+from clusterboot.core.observe.look import look_at
+from clusterboot.core.safety.fitness import Setup
+from clusterboot.errors import Problem
+from clusterboot.resize.roll.checks import unfit_successors
+from clusterboot.resize.roll.durability import Durability, model_primaries, weaker_primary_warnings
+from clusterboot.resize.roll.request import RollRequest
+from clusterboot.resize.roll.restart_order import (
+    Step,
+    SwitchBack,
+    primaries_after,
+    switch_back_for,
+    switch_back_steps,
+)
+from clusterboot.wire.ask import ask_each, now, with_distance
+from clusterboot.wire.replies import parse_config
+
+# When a run stops early, it spends at most this many seconds on finding out which nodes are the primaries.
+_LAST_LOOK_SECONDS = 0.5
+
+
+class SwitchingBack:
+    """How one run leaves the primaries. `goal` is complete after `update`."""
+
+    def __init__(
+        self, request: RollRequest, views: Views, finished: Collection[str], *, resumed: bool
+    ) -> None:
+        """Take the views from the start of the run, and the nodes that were `finished` by then."""
+        self._request = request
+        self._views = views
+        self._durability = Durability({}, model_primaries(request.topology, views, finished, resumed=resumed))
+        self.goal = switch_back_for(request.topology, views, request.affected, resumed=resumed)
+
+    async def update(self, views: Views, plan: Callable[[Views, SwitchBack], Sequence[Step]]) -> None:
+        """Read how the nodes persist, and rule out those that are unfit for the last failovers of `plan`.
+
+        A restart may change both. Raises NodeFailed.
+        """
+        save_points = await ask_each(self._request.fleet, views, ("CONFIG", "GET", "save"))
+        setups = {
+            name: Setup(view, parse_config(save_points[name]), users={}) for name, view in views.items()
+        }
+        self._views = views
+        self._durability = self._durability._replace(levels={name: setups[name].durability for name in views})
+        goal = self.goal._replace(ranks=self._durability.ranks(), unfit=frozenset())
+        while unfit := await unfit_successors(self._request, switch_back_steps(plan(views, goal)), views):
+            goal = goal._replace(unfit=goal.unfit | unfit)
+        self.goal = goal
+
+    def warnings_after(self, steps: Iterable[Step]) -> Iterable[Problem]:
+        """Return the warning about the shards that the remaining `steps` cannot switch back."""
+        return self._warnings(primaries_after(steps, self._views), is_finished=True)
+
+    async def early_stop_warnings(self) -> Iterable[Problem]:
+        """Return the warning about the shards that have yet to switch back."""
+        fleet = self._request.fleet
+        look = await look_at(fleet, self._views, until=now() + with_distance(fleet, _LAST_LOOK_SECONDS))
+        return self._warnings(primaries_after((), look.views), is_finished=False)
+
+    def _warnings(self, primaries: Iterable[str], *, is_finished: bool) -> Iterable[Problem]:
+        views = self._views
+        touched = [name for name in primaries if self.goal.nodes & views.shard_of(views[name])]
+        return weaker_primary_warnings(touched, self._durability, views, is_finished=is_finished)
