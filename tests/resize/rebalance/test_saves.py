@@ -209,8 +209,10 @@ def test_a_rerun_stops_once_before_any_save_if_the_target_has_restarted(fleet, k
     kill(fleet)
     fleet.restart("b")
     assert fleet.rebalance(dry_run=True).warned["moved-keys-lost"].node == "b"
-    [problem] = fleet.rebalance().ended.problems
-    assert (problem.code, problem.node, fleet.saved) == ("moved-keys-lost", "b", [])
+    stopped = fleet.rebalance()
+    assert (stopped.codes, fleet.saved) == (["moved-keys-lost"], [])
+    [problem] = stopped.ended.problems
+    assert problem.node == "b"
     assert problem.server_steps == "copy any dump.rdb of a now, before a save overwrites it"
     assert_all_save_once_and_the_sources_last(fleet)
 
@@ -267,6 +269,14 @@ def test_a_source_that_cannot_save_is_only_named(fleet, known):
     assert run.result
     assert run.warned["disk-outdated"].commands == ("clusterboot call TOPOLOGY --node a -- BGSAVE SCHEDULE",)
     assert sorted(fleet.saved) == (list("bde") if known else list("abde"))
+
+
+def test_in_a_rerun_a_sources_replica_that_cannot_save_is_only_named(fleet):
+    kill_after_the_move(fleet)
+    fleet.broken = {"d"}
+    fleet.instead = lambda name, command: "PONG" if command == ("PING",) else None
+    run = fleet.rebalance()
+    assert (run.result.ready, run.warned["disk-outdated"].node) == (True, "d")
 
 
 def test_no_source_saves_if_a_target_cannot(fleet):
