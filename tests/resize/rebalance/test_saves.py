@@ -273,6 +273,7 @@ def test_a_source_that_cannot_save_is_only_named(fleet, known):
 
 def test_in_a_rerun_a_sources_replica_that_cannot_save_is_only_named(fleet):
     kill_after_the_move(fleet)
+    fleet.reset_stats("d")  # its primary's mark is enough
     fleet.broken = {"d"}
     fleet.instead = lambda name, command: "PONG" if command == ("PING",) else None
     run = fleet.rebalance()
