@@ -16,7 +16,6 @@ from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from enum import IntFlag
 
-from clusterboot.core.nodes.data_files import Persistence
 from clusterboot.core.nodes.parsing import has_succeeded, parse_fields, rejected_calls
 from clusterboot.core.nodes.replication_history import has_joined_since_start
 from clusterboot.core.nodes.views import Views
@@ -38,7 +37,6 @@ Marks = Mapping[str, Mark]
 
 _COUNTER = "pfselftest"
 _MODULUS = 8
-# Earlier versions counted LASTSAVE modulo 3, and only in the shards of sources (1) and targets (2).
 _FORMER_COUNTER = "lastsave"
 _FORMER_MODULUS = 3
 _SENDING_COMMANDS = ("migrate", "cluster|migrateslots", "cluster|syncslots")
@@ -49,22 +47,32 @@ _Stats = Mapping[str, str]
 async def read_marks(fleet: Asker, views: Views) -> Marks:
     """Return the mark of each node that has one. Raises NodeFailed."""
     stats = await _read_stats(fleet, views)
-    if marks := {name: mark for name in stats if (mark := _mark_in(stats[name]))}:
-        return marks
-    former = {name: mark for name in stats if (mark := _former_mark_in(stats[name]))}
-    if not former:
+    marks = {name: mark for name in stats if (mark := _mark_in(stats[name]))}
+    return marks or _former_marks(stats, views)
+
+
+def _former_marks(stats: Mapping[str, _Stats], views: Views) -> Marks:
+    """Return the marks of an earlier version, as this version would have set them.
+
+    That version counted LASTSAVE modulo 3, and only in the shards of sources (1) and targets (2). A client's
+    denied LASTSAVE looks the same. So a node counts as unmarked only if the signs of a crash are strong.
+    """
+    counts = {name: rejected_calls(stats[name], _FORMER_COUNTER) for name in stats}
+    remainders = {name: count % _FORMER_MODULUS for name, count in counts.items()}
+    if not any(remainders.values()):
         return {}
-    never_restarted = (name for name, view in views.items() if has_joined_since_start(view))
-    return dict.fromkeys(never_restarted, Mark.MOVE_BEGUN) | former
+    sources = [name for name in stats if remainders[name] == 1 and has_sent_keys(stats[name])]
+    targets = [name for name in stats if remainders[name] == 2]
+    has_first_move = any(counts[name] == 1 and not rejected_calls(stats[name], _COUNTER) for name in sources)
+    has_lost_target = has_first_move and all(views[name].me.is_replica for name in targets)
+    others = [name for name, view in views.items() if not has_lost_target or has_joined_since_start(view)]
+    marks = dict.fromkeys(others, Mark.MOVE_BEGUN)
+    return marks | dict.fromkeys(sources, Mark.SENT_KEYS) | dict.fromkeys(targets, Mark.RECEIVED_KEYS)
 
 
-def has_sent_keys(source: Persistence) -> bool:
-    """Whether a node that is marked as a source has really sent keys, in a run that did not finish."""
-    if not source.has_executed(*_SENDING_COMMANDS):
-        return False
-    if rejected_calls(source.info, _COUNTER):
-        return Mark.SENT_KEYS in _mark_in(source.info)
-    return source.has_stale_rdb  # its mark may be no more than a client's denied LASTSAVE
+def has_sent_keys(stats: _Stats) -> bool:
+    """Whether a source has got as far as sending keys, according to its INFO commandstats."""
+    return any(has_succeeded(stats, command) for command in _SENDING_COMMANDS)
 
 
 def marks_for(moves: Iterable[tuple[str, str]], views: Views) -> Marks:
@@ -103,13 +111,6 @@ async def clear_marks(fleet: Asker, names: Iterable[str]) -> None:
 
 def _mark_in(stats: _Stats) -> Mark:
     return Mark(rejected_calls(stats, _COUNTER) % _MODULUS)
-
-
-def _former_mark_in(stats: _Stats) -> Mark:
-    count = rejected_calls(stats, _FORMER_COUNTER) % _FORMER_MODULUS
-    if count == 1 and any(has_succeeded(stats, command) for command in _SENDING_COMMANDS):
-        return Mark.SENT_KEYS
-    return Mark.MOVE_BEGUN if count else Mark.NONE
 
 
 async def _read_stats(fleet: Asker, names: Iterable[str]) -> dict[str, _Stats]:

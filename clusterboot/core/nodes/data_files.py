@@ -19,7 +19,7 @@ from typing import NamedTuple
 
 from clusterboot.core.nodes.parsing import has_succeeded
 from clusterboot.core.nodes.ports import peer_port, redis_cli_line
-from clusterboot.core.nodes.views import View, to_int
+from clusterboot.core.nodes.views import View, shows_failure, to_int
 from clusterboot.errors import Kind, Problem, warning
 from clusterboot.topology import Tls
 
@@ -52,6 +52,11 @@ class Persistence(NamedTuple):
         if self.has_aof or has_no_save_points:
             return False
         return "aof_enabled" not in self.info or "save" not in self.config
+
+    @property
+    def takes_writes_after_failed_save(self) -> bool:
+        """Whether its last save has failed, and it is set to accept writes nevertheless."""
+        return shows_failure(self.info, "rdb_last_bgsave_status") and self.config.get(STOP_WRITES) == "no"
 
     @property
     def has_functions(self) -> bool:

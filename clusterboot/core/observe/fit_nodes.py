@@ -4,29 +4,32 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable
-from dataclasses import replace
 from functools import partial
 
 from clusterboot.base.causes import Cause
 from clusterboot.core.application.replication_logins import CERTIFICATE_LOGIN
 from clusterboot.core.nodes.parsing import parse_info
-from clusterboot.core.nodes.views import View, Views
+from clusterboot.core.nodes.views import Views, to_int
 from clusterboot.core.observe.setups import ACL_LIST, users_by_node
 from clusterboot.core.safety.fitness import (
     Setup,
-    count_missing_keys,
     may_have_evicted,
     transfer_refusals,
     transfers,
 )
 from clusterboot.errors import Exit, NodeFailed, Problem
 from clusterboot.topology import Topology
-from clusterboot.wire.ask import Asker, ask_all, ask_each
+from clusterboot.wire.ask import FAST_POLL_SECONDS, Asker, ask_all, ask_each, now, with_distance
+from clusterboot.wire.node_commands import acl_probes
 from clusterboot.wire.replies import Command, Rejected, explain_reply, parse_config
 
-_KEY_COUNT_SAMPLES = 10
+# If the number of keys goes up and down, one sample in four is too low by chance. This many never are.
+_KEY_COUNT_SAMPLES = 20
+# Max seconds for a replica to catch up in a sample.
+_CATCH_UP_SECONDS = 5.0
 _LOG_IN_AS_DEFAULT: Command = ("AUTH", "default", "not-a-password")  # a user with nopass accepts any
-_READ_A_KEY: Command = ("GET", "{no-such-key}")
+# Each of these would get at keys, but changes nothing with these arguments.
+_KEY_PROBES = (("GET", "{no-such-key}"), *acl_probes("DEL", "PSYNC", "CONFIG SET"))
 
 
 async def unfit_node_problems(
@@ -42,27 +45,37 @@ async def unfit_node_problems(
     setups = await read_logins(fleet, views.only(names))
     for primary, replica, is_failover in planned:
         if is_failover and may_have_evicted(views[replica], views[primary]):
-            missing_keys = await _count_missing_keys(fleet, views[replica], views[primary])
+            missing_keys = await _count_missing_keys(fleet, replica, primary)
             setups[replica] = setups[replica]._replace(missing_keys=missing_keys)
     refusals = transfer_refusals(planned, setups, topology)
     return [problem._replace(exit=Exit.NODE) for problem in refusals] if acted else refusals
 
 
-async def _count_missing_keys(fleet: Asker, replica: View, primary: View) -> int:
-    """Return `count_missing_keys` from the best of a few samples, because writes make each one less exact."""
+async def _count_missing_keys(fleet: Asker, replica: str, primary: str) -> int:
+    """Return how many fewer keys a replica has than its primary, in every one of several samples.
 
-    async def read(view: View) -> View:
-        [reply] = await fleet.ask(view.name, ("INFO",))
-        info, databases = parse_info(reply)
-        return replace(view, info=info, databases=databases)
+    Clients keep writing, so each sample reads the replica between two readings of the primary.
+    """
 
-    counts = []
-    for _ in range(_KEY_COUNT_SAMPLES):
-        replica, primary = await asyncio.gather(read(replica), read(primary))
-        if replica.key_count >= primary.key_count:
-            return 0
-        counts.append(count_missing_keys(replica, primary))
-    return max(counts)
+    async def read(name: str, offset_field: str) -> tuple[int, int]:
+        info, databases = parse_info(*await fleet.ask(name, ("INFO",)))
+        return sum(databases.values()), to_int(info.get(offset_field, ""))
+
+    async def sample() -> int:
+        keys_before, offset = await read(primary, "master_repl_offset")
+        end = now() + with_distance(fleet, _CATCH_UP_SECONDS)
+        while now() < end:
+            replica_keys, replica_offset = await read(replica, "slave_repl_offset")
+            if replica_offset >= offset:
+                keys_after, _ = await read(primary, "master_repl_offset")
+                return min(keys_before, keys_after) - replica_keys
+            await asyncio.sleep(FAST_POLL_SECONDS)
+        return 0  # the failover waits for a replica that lags, and says so
+
+    counts: list[int] = []
+    while len(counts) < _KEY_COUNT_SAMPLES and all(count > 0 for count in counts):
+        counts.append(await sample())
+    return max(0, min(counts))
 
 
 async def read_logins(fleet: Asker, views: Views) -> dict[str, Setup]:
@@ -81,21 +94,20 @@ async def read_logins(fleet: Asker, views: Views) -> dict[str, Setup]:
 
 
 async def _needs_no_login(fleet: Asker, anonymous: Asker, name: str) -> bool:
-    """Return whether a node lets a client without a password run a command that reads a key."""
+    """Return whether a node lets a client without a password run any of `_KEY_PROBES`."""
     login = [_LOG_IN_AS_DEFAULT] if await _certificate_may_log_in(fleet, name) else []
-    replies = await anonymous.ask(name, *login, _READ_A_KEY)
+    replies = await anonymous.ask(name, *login, *_KEY_PROBES)
     errors = [reply for reply in replies if isinstance(reply, Rejected)]
     for error in errors:
         problem = explain_reply(error, name)
         if problem.cause is Cause.TOO_MANY_CLIENTS:
             raise NodeFailed(problem)
-    # The login and the command are checked first. So any other error, such as MOVED or a denied key, comes
-    # after both have passed. A failed AUTH counts too, because it leaves the certificate's user logged in.
-    return not any(error.needs_login or error.wrong_login or _denies_command(error) for error in errors)
-
-
-def _denies_command(error: Rejected) -> bool:
-    return error.denied and not error.denied_data
+    # After a failed AUTH, the probes have run as the certificate's user, which stays logged in.
+    if any(error.needs_login or error.wrong_login for error in errors):
+        return False
+    # The command is checked before its keys and their slot. So after MOVED or a denied key, it has passed.
+    denied = [error for error in errors if error.denied_or_unknown and not error.denied_data]
+    return len(denied) < len(_KEY_PROBES)
 
 
 async def _certificate_may_log_in(fleet: Asker, name: str) -> bool:

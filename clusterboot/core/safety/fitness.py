@@ -30,15 +30,13 @@ from clusterboot.topology import Auth, Topology
 _DEFAULT_USER = "default"
 # The results of `persistence_of`, from the weakest to the strongest.
 _PERSISTENCE = ("", "save", "appendonly")
-# No write creates a key with fewer bytes in the replication stream. MSET comes closest.
-_MIN_BYTES_PER_KEY = 12
 
 
 class Setup(NamedTuple):
     """A node's settings and users. `settings` or `users` is empty if the node does not show them.
 
     `needs_no_login` says whether a connection may read keys without a login; None if that was not tried.
-    `missing_keys` is set for a replica that is about to take over (see `count_missing_keys`).
+    `missing_keys` is set for a replica that is about to take over, and has fewer keys than its primary.
     """
 
     view: View
@@ -200,13 +198,13 @@ def _memory_shortage(node: View, others: Sequence[View]) -> _Shortage | None:
 def may_have_evicted(replica: View, primary: View) -> bool:
     """Whether a replica may have evicted keys that its primary keeps (replica-ignore-maxmemory no).
 
-    Neither that setting nor evicted_keys tells, because a restart resets both, and brings back no key. If
-    both nodes are full, they are a cache, which gives up keys anyway.
+    Neither that setting nor its evicted_keys tells, because a restart resets both, and brings back no key.
     """
     if replica.info.get("maxmemory_policy", "noeviction") == "noeviction":
         return False
-    if _is_nearly_full(replica) and _is_nearly_full(primary):
-        return False
+    has_evicted = to_int(primary.info.get("evicted_keys", "")) > 0
+    if _is_nearly_full(primary) and (has_evicted or _is_nearly_full(replica)):
+        return False  # a full cache gives up keys anyway
     # After an atomic move, each node deletes the moved keys at its own pace.
     is_trimming = to_int(primary.cluster.get("cluster_slot_migration_active_trim_running", "")) > 0
     return is_in_sync_with(replica.info, primary.info) and not is_trimming
@@ -215,17 +213,6 @@ def may_have_evicted(replica: View, primary: View) -> bool:
 def _is_nearly_full(view: View) -> bool:
     used, limit = memory_and_limit(view)
     return bool(used and limit and percent_full(used, limit) >= NEARLY_FULL_PERCENT)
-
-
-def count_missing_keys(replica: View, primary: View) -> int:
-    """Return how many of its primary's keys a replica lacks, beyond those that its lag can explain.
-
-    Each view must have its offset and its keys from the same reply.
-    """
-    lag = to_int(primary.info.get("master_repl_offset", "")) - replica.repl_offset
-    if lag < 0 or not is_in_sync_with(replica.info, primary.info):
-        return 0  # a later write may have deleted any number of keys
-    return max(0, primary.key_count - replica.key_count - lag // _MIN_BYTES_PER_KEY)
 
 
 def _persists_less(node: Setup, other: Setup) -> bool:
@@ -258,8 +245,9 @@ def _evicted_refusal(replica: Setup, primary: View) -> Problem:
     name = replica.view.name
     message = f"{name} lacks at least {count_of(replica.missing_keys, 'key')} of {primary.name}, probably "
     message += "because it has evicted keys, so it cannot take over."
-    _, limit = memory_and_limit(primary)
-    hint = f"{_full_sync_repair(limit or 0)}. Then rerun the same command"
+    limits = [memory_and_limit(view)[1] or 0 for view in (primary, replica.view)]
+    higher_limit = max(limits) if all(limits) else 0  # 0 means no limit
+    hint = f"{_full_sync_repair(higher_limit)}. Then rerun the same command"
     return refusal("too-little-memory", message, node=name, peer=primary.name, hint=hint)
 
 

@@ -31,7 +31,7 @@ from clusterboot.core.safety.unsaved_keys import (
     stopped_early_warning,
     unsaved_source_warning,
 )
-from clusterboot.core.up.earlier_moves import lost_key_problems
+from clusterboot.core.up.earlier_moves import failing_bystanders, lost_key_problems
 from clusterboot.core.up.run import Run, Work, poll_goal
 from clusterboot.errors import Lasting, NodeFailed, Problem
 from clusterboot.wire.ask import with_distance
@@ -65,6 +65,7 @@ class PendingSaves:
         self._targets: dict[str, View] = {}
         self._moves: set[tuple[str, str]] = set()  # source and target
         self._unable_sources: set[str] = set()  # they cannot save, and a warning has named them
+        self._failing_bystanders: set[str] = set()  # they cannot save, but an earlier move gave them nothing
         self._retries = 0
 
     def work_at_start(self) -> Work | None:
@@ -81,6 +82,8 @@ class PendingSaves:
                 await run.acquire_lock(views)  # the run that has set them may still be active
                 return await poll_goal(run)  # or may have just finished, so read them again
             problems = await lost_key_problems(run.fleet, marks, views)
+            if marks:
+                self._failing_bystanders = await failing_bystanders(run.fleet, views)
         except NodeFailed as failed:
             if failed.problems[0].cause not in Cause.MAY_CLEAR:
                 raise
@@ -88,7 +91,7 @@ class PendingSaves:
         self.earlier_marks = marks
         if problems:
             await self._stop_once(problems)
-        for name in self._marked(Mark.RECEIVED_KEYS):
+        for name in self._marked(Mark.RECEIVED_KEYS) - self._failing_bystanders:
             self._targets[name] = views[name]
             self.note_received(name)
         return goal
@@ -142,7 +145,7 @@ class PendingSaves:
 
     def _possible_receivers(self, views: Views) -> set[str]:
         if self.earlier_marks:  # a target may have lost its mark
-            return self._receivers | self.all_but_sources(views)
+            return self._receivers | (self.all_but_sources(views) - self._failing_bystanders)
         return self._receivers
 
     def work_before(self, steps: Sequence[Step], views: Views) -> Work | None:
@@ -198,7 +201,8 @@ class PendingSaves:
             any_has_files = await save(goal.views)
         except NodeFailed as failed:
             self._retries += 1
-            if must_fix := _lasting_problems(failed):
+            must_fix = [problem for problem in failed.problems if problem.lasting is Lasting.UNTIL_FIXED]
+            if must_fix:
                 advised = [problem.with_remarks("then rerun the same command") for problem in must_fix]
                 raise NodeFailed(*advised) from failed
             if self._retries > _MAX_RETRIES:
@@ -230,34 +234,34 @@ class PendingSaves:
 
     async def _save_sources(self, names: set[str], views: Views) -> bool:
         """Like `_save`, but only warn about nodes that cannot save. The moved keys are safe by now."""
-        failing = await failing_disks(self._run.fleet, self._unsaved(names, views))
-        unable = {disk.view.name for disk in failing}
+        fleet = self._run.fleet
+        if failing := await failing_disks(fleet, self._unsaved(names, views)):
+            unable = sorted(disk.view.name for disk in failing)
+            self._unable_sources.update(unable)
+            self._run.warn([unsaved_source_warning(unable)])
         try:
-            any_has_files = await self._save(names - unable, views)
+            return await self._save(names - self._unable_sources, views)
         except NodeFailed as failed:
-            if not _lasting_problems(failed):
-                raise
-            self._run.rebalance.unfinished = None
-            unable = {view.name for view in self._unsaved(names, views)}
-            any_has_files = True
-        if unable:
-            self._unable_sources |= unable
-            self._run.warn([unsaved_source_warning(sorted(unable))])
-        return any_has_files
+            for problem in failed.problems:
+                disk = await read_persistence(fleet, views[problem.node or ""])
+                if not disk.takes_writes_after_failed_save:
+                    raise
+        self._run.rebalance.unfinished = None
+        return True  # the next look shows which saves have failed
 
     def _first_to_save(self, names: Collection[str], views: Views) -> list[str]:
         """Return the nodes in `names` that may save now.
 
         A source's shard waits until the source's targets have saved, because a save drops the moved keys from
-        that shard's files. An earlier run's sources wait for all other nodes.
+        that shard's files. For an earlier run, only the marks tell. An unmarked node may be either.
         """
         waiting = _shards_of({source for source, target in self._moves if target in names}, views)
-        earlier_sources = _shards_of(self._marked(Mark.SENT_KEYS), views)
-        if not earlier_sources.issuperset(names):
-            waiting |= earlier_sources
-        first = [name for name in names if name not in waiting]
         # If keys have moved in a circle, all nodes would wait for each other. Then let all of them save.
-        return first or list(names)
+        ready = [name for name in names if name not in waiting] or list(names)
+        earlier_sources = _shards_of(self._marked(Mark.SENT_KEYS), views)
+        turns = {name: (name in earlier_sources, name not in self._receivers) for name in ready}
+        first_turn = min(turns.values())
+        return [name for name in ready if turns[name] == first_turn]
 
     def work_after_loss(self, views: Views) -> Work | None:
         """Return the work that stops the run if a target has lost the moved keys in a restart, or else None.
@@ -314,7 +318,3 @@ def _shards_of(names: Collection[str], views: Views) -> set[str]:
     """Return all nodes in the shards of these nodes."""
     primaries = {views.primary_of(view).name for view in views.only(names).values()}
     return {name for name, view in views.items() if views.primary_of(view).name in primaries}
-
-
-def _lasting_problems(failed: NodeFailed) -> list[Problem]:
-    return [problem for problem in failed.problems if problem.lasting is Lasting.UNTIL_FIXED]

@@ -12,9 +12,11 @@ from typing import NamedTuple
 from clusterboot.base.wording import inflect, it_or_them, join_few
 from clusterboot.core.application.settings import PERSISTENCE_CAUTION, THEN_IN_FILES
 from clusterboot.core.goal.majority import original_primaries
+from clusterboot.core.nodes.replication_history import was_promoted
 from clusterboot.core.nodes.versions import mixed_formats
-from clusterboot.core.nodes.views import Views
+from clusterboot.core.nodes.views import View, Views
 from clusterboot.errors import Problem, warning
+from clusterboot.resize.roll.restart_order import Group
 from clusterboot.topology import Topology
 
 
@@ -26,24 +28,29 @@ class Durability(NamedTuple):
 
     def ranks(self) -> dict[str, int]:
         """Return each node's rank as a primary. The lowest wins, and nodes that persist alike rank alike."""
-        wanted = max(self.levels[name] for name in self.models)
+        wanted = max((self.levels[name] for name in self.models), default=0)
         return {name: wanted - level if level <= wanted else level for name, level in self.levels.items()}
 
 
-def model_primaries(
-    topology: Topology, views: Views, finished: Collection[str], *, resumed: bool
+def primaries_before_roll(
+    topology: Topology, views: Views, finished: Collection[str], groups: Collection[Group]
 ) -> set[str]:
-    """Return the primaries from before the roll. A resumed run returns every node that may be one."""
-    owners = {view.name for view in views.primaries if view.me.slots}
-    if not resumed:
-        return owners
-    untouched = {name for name in owners if views.shard_of(views[name]).isdisjoint(finished)}
-    pending = set(views).difference(finished)  # a former primary is the last of its shard to restart
-    likely = untouched or (owners & pending) or pending
-    if not likely:
-        return set(views)
-    # The earlier run may have promoted these nodes, and been stopped before the next restart.
-    return likely | original_primaries(topology, mixed_formats(views))
+    """Return the nodes that were probably the primaries before an earlier run restarted the `finished` nodes.
+
+    The topology's primaries always count, so a wrong guess errs toward more durability.
+    """
+    owners = [view for view in views.primaries if view.me.slots]
+
+    def restart_order(view: View) -> tuple[bool, int]:
+        return (False, -view.uptime) if view.name in finished else (True, not view.me.is_replica)
+
+    if all(len(group) == 1 for group in groups):  # each primary is the last of its shard to restart
+        likely = [max(views.only(views.shard_of(owner)).values(), key=restart_order) for owner in owners]
+    elif all(set(group).issubset(finished) for group in groups):  # the run may have switched back
+        likely = owners
+    else:
+        likely = [owner for owner in owners if not was_promoted(owner)]
+    return {view.name for view in likely} | original_primaries(topology, mixed_formats(views))
 
 
 def weaker_primary_warnings(

@@ -9,7 +9,7 @@ from clusterboot.core.observe.look import look_at
 from clusterboot.core.safety.fitness import Setup
 from clusterboot.errors import Problem
 from clusterboot.resize.roll.checks import unfit_successors
-from clusterboot.resize.roll.durability import Durability, model_primaries, weaker_primary_warnings
+from clusterboot.resize.roll.durability import Durability, primaries_before_roll, weaker_primary_warnings
 from clusterboot.resize.roll.request import RollRequest
 from clusterboot.resize.roll.restart_order import (
     Step,
@@ -34,7 +34,10 @@ class SwitchingBack:
         """Take the views from the start of the run, and the nodes that were `finished` by then."""
         self._request = request
         self._views = views
-        self._durability = Durability({}, model_primaries(request.topology, views, finished, resumed=resumed))
+        models = set(primaries_after((), views))
+        if resumed:
+            models = primaries_before_roll(request.topology, views, finished, request.groups)
+        self._durability = Durability(levels={}, models=models)
         self.goal = switch_back_for(request.topology, views, request.affected, resumed=resumed)
 
     async def update(self, views: Views, plan: Callable[[Views, SwitchBack], Sequence[Step]]) -> None:

@@ -17,6 +17,7 @@ PAIR = topology_of("ab")
 NOAUTH = Rejected("NOAUTH Authentication required.")
 WRONGPASS = Rejected("WRONGPASS invalid username-password pair or user is disabled.")
 DENIED = Rejected("NOPERM User default has no permissions to run the 'get' command")
+OTHER_PROBES = {"DEL": DENIED, "PSYNC": DENIED, "CONFIG SET": Rejected("ERR unknown command 'CONFIG'")}
 MOVED = Rejected("MOVED 1 192.0.2.1:6379")
 
 
@@ -40,7 +41,7 @@ def codes(fleet):
 
 
 def hidden(reply_to_get, **others):
-    return {"ACL LIST": Rejected("NOPERM no"), "GET": reply_to_get, **others}
+    return {"ACL LIST": DENIED, **OTHER_PROBES, "GET": reply_to_get, **others}
 
 
 @pytest.mark.parametrize("dry_run", [False, True])
@@ -68,9 +69,15 @@ def test_a_node_that_hides_its_users_is_asked_for_a_key(reply, is_open):
     assert codes(scripted({"a": hidden(reply), "b": hidden(MOVED)})) == ["user-open"] * (not is_open)
 
 
+@pytest.mark.parametrize("command", ["DEL", "PSYNC"])
+def test_a_node_that_denies_reads_may_still_be_open(command):
+    target = hidden(DENIED, **{command: Rejected("ERR the arguments are wrong")})
+    assert codes(scripted({"a": hidden(NOAUTH), "b": target})) == ["user-open"]
+
+
 def test_equal_rules_pass_if_only_one_node_hides_them():
     no_key = Rejected("NOPERM No permissions to access a key")
-    listed = {"ACL LIST": ["user default on nopass -@all +get"], "GET": no_key}
+    listed = {"ACL LIST": ["user default on nopass -@all +get"], "GET": no_key, **OTHER_PROBES}
     assert codes(scripted({"a": listed, "b": hidden(no_key)})) == []
 
 
@@ -115,7 +122,7 @@ def test_a_replica_that_lacks_keys_needs_a_full_sync(replica):
         pytest.param({"db0": "keys=1000", "evicted_keys": 5000}, {}, id="the former primary of a cache"),
         pytest.param({"used_memory": 99}, {"used_memory": 101}, id="a full cache"),
         pytest.param({"slave_repl_offset": 88_000}, {}, id="it lags"),
-        pytest.param({"slave_repl_offset": 90_020, "db0": "keys=0"}, {}, id="it was read after FLUSHALL"),
+        pytest.param({"maxmemory": 200}, {"used_memory": 99, "evicted_keys": 7}, id="a cache that grows"),
     ],
 )
 def test_other_replicas_may_take_over(replica, primary):

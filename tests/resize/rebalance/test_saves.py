@@ -40,6 +40,7 @@ class Disks(Fleet):
         super().__init__("abcdef")
         for node in self.nodes.values():
             node.knows, node.primary = set(self.nodes), PRIMARY_OF.get(node.name)
+        self.stops_writes = "no"
         # CLUSTER NODES shows the range from a node's lowest slot to its highest.
         for epoch, (name, ends) in enumerate({"a": {0, 99}, "b": {100, 199}, "c": {200, 16383}}.items(), 1):
             self.nodes[name].slots, self.nodes[name].epoch = ends, epoch
@@ -54,12 +55,11 @@ class Disks(Fleet):
     def restart(self, name):
         self.nodes[name].restarts += 1
         self.restarted.add(name)
-        self.info[name]["uptime_in_seconds"] = 40
-        self.reset_stats(name)
+        self.info[name] |= {"uptime_in_seconds": 40, "rdb_last_save_time": NOW - 40}
+        self.rejected[name], self.calls[name] = Counter(), Counter()
 
     def reset_stats(self, name):
-        self.rejected[name].clear()
-        self.calls[name].clear()
+        self.rejected[name], self.calls[name] = Counter(), Counter(["config|resetstat"])
 
     def _do(self, name, command):
         match command:
@@ -79,6 +79,10 @@ class Disks(Fleet):
                 return 7
             case ("CONFIG", "GET", "save"):
                 return ["save", "3600 1"]
+            case ("CONFIG", "GET", "stop-writes-on-bgsave-error" as setting):
+                return [setting, self.stops_writes]
+            case ("PING",):
+                return "PONG"
             case ("BGSAVE",):
                 return self._save(name)
         return super()._do(name, command)
@@ -97,6 +101,7 @@ class Disks(Fleet):
     def send_keys(self):
         self.nodes["a"].slots, self.nodes["b"].slots = {0, 49}, {50, 199}
         self.calls["a"]["migrate"] += 1
+        self.calls["b"]["restore-asking"] += 1
         self.info["a"]["rdb_changes_since_last_save"] = 3
 
     def rebalance(self, **options):
@@ -174,9 +179,10 @@ def test_after_a_kill_all_nodes_save_although_they_started_after_the_sources_las
     assert_all_save_once_and_the_sources_last(fleet)
 
 
-def test_a_restart_before_the_killed_run_stops_no_rerun(fleet):
+@each_kill
+def test_a_restart_before_the_killed_run_stops_no_rerun(fleet, kill):
     fleet.restart("c")
-    kill_after_the_move(fleet)
+    kill(fleet)
     assert_all_save_once_and_the_sources_last(fleet)
 
 
@@ -186,6 +192,14 @@ def test_a_target_saves_first_although_it_has_lost_its_mark(fleet):
     for name in TARGETS:
         fleet.reset_stats(name)
     assert_all_save_once_and_the_sources_last(fleet)
+
+
+def test_a_marked_target_saves_before_a_source_that_has_lost_its_mark(fleet):
+    kill_after_the_move(fleet)
+    for name in SOURCES:
+        fleet.reset_stats(name)
+    assert fleet.rebalance().result
+    assert (set(fleet.saved[:2]), len(fleet.saved)) == (TARGETS, 6)
 
 
 def test_a_marked_source_saves_last_also_if_it_has_received_keys(fleet):
@@ -214,6 +228,22 @@ def test_a_rerun_stops_once_before_any_save_if_the_target_has_restarted(fleet, k
     [problem] = stopped.ended.problems
     assert problem.node == "b"
     assert problem.server_steps == "copy any dump.rdb of a now, before a save overwrites it"
+    assert_all_save_once_and_the_sources_last(fleet)
+
+
+def test_a_rerun_stops_once_if_the_source_has_crashed_along_with_the_target(fleet):
+    kill_after_the_move(fleet)
+    for name in "ab":
+        fleet.restart(name)
+    stopped = fleet.rebalance()
+    assert (set(stopped.codes), fleet.saved) == ({"moved-keys-lost"}, [])
+    assert any("dump.rdb of a " in problem.server_steps for problem in stopped.ended.problems)
+    assert fleet.rebalance().result
+
+
+def test_a_restart_of_the_source_alone_stops_no_rerun(fleet):
+    kill_after_the_move(fleet)
+    fleet.restart("a")
     assert_all_save_once_and_the_sources_last(fleet)
 
 
@@ -251,7 +281,11 @@ def test_a_restart_in_the_run_does_not_stop_the_rerun_too(fleet, monkeypatch):
     assert_all_save_once_and_the_sources_last(fleet)
 
 
-def test_a_denied_lastsave_after_a_finished_move_and_a_restart_only_causes_saves(fleet):
+@pytest.mark.parametrize("by_earlier_version", [False, True])
+def test_a_denied_lastsave_after_a_finished_move_and_a_restart_only_causes_saves(fleet, by_earlier_version):
+    if by_earlier_version:
+        fleet.send_keys()
+        fleet.rejected["a"]["lastsave"] = 3
     assert fleet.rebalance().result
     fleet.info["a"] |= {"rdb_last_save_time": NOW - 60, "rdb_changes_since_last_save": 9}
     fleet.restart("b")
@@ -262,7 +296,6 @@ def test_a_denied_lastsave_after_a_finished_move_and_a_restart_only_causes_saves
 @pytest.mark.parametrize("known", [False, True], ids=["its save fails", "its last save has failed"])
 def test_a_source_that_cannot_save_is_only_named(fleet, known):
     fleet.broken = {"a"}
-    fleet.instead = lambda name, command: "PONG" if command == ("PING",) else None
     if known:
         fleet.info["a"]["rdb_last_bgsave_status"] = "err"
     run = fleet.rebalance()
@@ -271,11 +304,23 @@ def test_a_source_that_cannot_save_is_only_named(fleet, known):
     assert sorted(fleet.saved) == (list("bde") if known else list("abde"))
 
 
+def test_a_source_that_rejects_writes_after_its_save_fails_the_run(fleet):
+    fleet.broken, fleet.stops_writes = {"a"}, "yes"
+    assert "save-failed" in fleet.rebalance().codes
+
+
+@pytest.mark.parametrize(("failing", "is_ready"), [("c", True), ("b", False)])
+def test_a_rerun_needs_no_save_of_a_failing_node_that_has_received_nothing(fleet, failing, is_ready):
+    kill_after_the_move(fleet)
+    fleet.broken = {failing}
+    fleet.info[failing]["rdb_last_bgsave_status"] = "err"
+    assert ("save-failed" not in fleet.rebalance().codes, "a" in fleet.saved) == (is_ready, is_ready)
+
+
 def test_in_a_rerun_a_sources_replica_that_cannot_save_is_only_named(fleet):
     kill_after_the_move(fleet)
     fleet.reset_stats("d")  # its primary's mark is enough
     fleet.broken = {"d"}
-    fleet.instead = lambda name, command: "PONG" if command == ("PING",) else None
     run = fleet.rebalance()
     assert (run.result.ready, run.warned["disk-outdated"].node) == (True, "d")
 

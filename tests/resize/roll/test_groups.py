@@ -15,6 +15,7 @@ from clusterboot.core.plan.steps import Failover
 from clusterboot.core.results import Forecast
 from clusterboot.errors import UsageError
 from clusterboot.render.forecast import summary
+from clusterboot.resize.roll.durability import primaries_before_roll
 from clusterboot.resize.roll.groups import find_groups
 from clusterboot.resize.roll.refusals import ephemeral_refusals, nodes_conf_refusals, restart_refusals
 from clusterboot.resize.roll.restart_order import (
@@ -243,3 +244,12 @@ def test_the_spread_chooses_only_among_nodes_that_persist_alike():
 def test_the_replica_that_persists_best_takes_over():
     steps = Cluster("a1 b1 c1").plan("x {name}", ranks={"b1": 1})
     assert [step for step in steps if isinstance(step, Failover)] == [Failover("c1", "a1")]
+
+
+def test_a_resumed_roll_by_host_does_not_take_a_replica_that_it_has_promoted_for_a_primary():
+    cluster = Cluster(TWO_EACH)
+    cluster.fail_over(Failover("b2", "a1"))
+    cluster.world["b2"].info["second_repl_offset"] = "9"
+    groups = cluster.groups("x {host}")
+    file = cluster.topology._replace(replicas=1)
+    assert primaries_before_roll(file, cluster.world.views(), (), groups) == {"a1", "b1", "c1"}

@@ -8,6 +8,7 @@ import pytest
 
 from clusterboot.core.results import RollResult
 from clusterboot.resize.roll import failovers, restart_group
+from clusterboot.resize.roll.durability import Durability
 from clusterboot.resize.roll.request import RollRequest
 from clusterboot.resize.roll.roll import roll
 from tests.core.up.model import Fleet, play, topology_of
@@ -178,3 +179,29 @@ def test_a_run_that_stops_early_warns_and_is_resumed_to_the_same_primaries(shard
     shards.on_restart = lambda name: None
     assert "aof-given-up" not in finishes(shards.roll(since=9000)).warned
     assert (sorted(shards.restarted), shards.primaries) == (list("abcd"), "ab")
+
+
+@pytest.mark.parametrize("with_aof", ["ab", "cd"], ids=["primaries", "replicas"])
+def test_a_resumed_run_with_no_node_left_only_switches_back(shards, with_aof):
+    shards.with_aof = set(with_aof)
+    shards.on_restart = lambda name: int(name == "b")
+    shards.roll()
+    shards.restarted.append("b")  # by hand
+    for failover_count in (2, 0):
+        assert len(finishes(shards.roll(since=9000)).ended.steps) == failover_count
+        assert shards.primaries == "ab"
+
+
+def test_a_resumed_run_restores_durable_primaries_that_the_topology_does_not_name(shards):
+    shards.with_aof = set("cd")
+    for name in "cd":
+        shards.fail_over(name)
+    shards.on_restart = lambda name: int(name == "d")
+    shards.roll()
+    shards.on_restart = lambda name: None
+    finishes(shards.roll(since=9000))
+    assert shards.primaries == "cd"
+
+
+def test_a_mesh_has_no_primary_to_learn_from():
+    assert Durability({"a": 0}, models=()).ranks() == {"a": 0}
