@@ -46,8 +46,9 @@ def primaries_before_roll(
 
     if all(len(group) == 1 for group in groups):  # each primary is the last of its shard to restart
         likely = [max(views.only(views.shard_of(owner)).values(), key=restart_order) for owner in owners]
-    elif all(set(group).issubset(finished) for group in groups):  # the run may have switched back
-        likely = owners
+    elif all(set(group).issubset(finished) for group in groups):
+        # The run may have switched back already. Then even the least durable primary is a model.
+        likely = sorted(owners, key=lambda owner: owner.info.get("aof_enabled") == "1")[:1]
     else:
         likely = [owner for owner in owners if not was_promoted(owner)]
     return {view.name for view in likely} | original_primaries(topology, mixed_formats(views))

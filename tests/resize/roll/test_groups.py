@@ -253,3 +253,14 @@ def test_a_resumed_roll_by_host_does_not_take_a_replica_that_it_has_promoted_for
     groups = cluster.groups("x {host}")
     file = cluster.topology._replace(replicas=1)
     assert primaries_before_roll(file, cluster.world.views(), (), groups) == {"a1", "b1", "c1"}
+
+
+@pytest.mark.parametrize(("with_aof", "learns_of_aof"), [("b2", False), ("b2 c2 a2", True)])
+def test_a_finished_roll_by_host_keeps_the_aof_only_if_all_primaries_have_one(with_aof, learns_of_aof):
+    cluster = Cluster(TWO_EACH)
+    for name in with_aof.split():
+        cluster.fail_over(Failover(name, cluster.world[name].primary))
+        cluster.world[name].info["aof_enabled"] = "1"
+    file, views = cluster.topology._replace(replicas=1), cluster.world.views()
+    models = primaries_before_roll(file, views, views.keys(), cluster.groups("x {host}"))
+    assert bool(models.intersection(with_aof.split())) == learns_of_aof
