@@ -11,19 +11,14 @@ from clusterboot.core.application.replication_logins import CERTIFICATE_LOGIN
 from clusterboot.core.nodes.parsing import parse_info
 from clusterboot.core.nodes.views import Views, to_int
 from clusterboot.core.observe.setups import ACL_LIST, users_by_node
-from clusterboot.core.safety.fitness import (
-    Setup,
-    may_have_evicted,
-    transfer_refusals,
-    transfers,
-)
+from clusterboot.core.safety.fitness import Setup, may_have_evicted, transfer_refusals, transfers
 from clusterboot.errors import Exit, NodeFailed, Problem
 from clusterboot.topology import Topology
 from clusterboot.wire.ask import FAST_POLL_SECONDS, Asker, ask_all, ask_each, now, with_distance
 from clusterboot.wire.node_commands import acl_probes
 from clusterboot.wire.replies import Command, Rejected, explain_reply, parse_config
 
-# If the number of keys goes up and down, one sample in four is too low by chance. This many never are.
+# If the number of keys goes up and down, one sample in four shows a shortage by chance. This many do not.
 _KEY_COUNT_SAMPLES = 20
 # Max seconds for a replica to catch up in a sample.
 _CATCH_UP_SECONDS = 5.0

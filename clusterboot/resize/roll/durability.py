@@ -68,10 +68,9 @@ def weaker_primary_warnings(
         return
     message = f"after this run, a power cut loses more writes, because {join_few(weaker)} "
     message += f"{inflect('persists', weaker)} less than {inflect('its', weaker)} replicas."
-    hint = f"give {it_or_them(weaker)} the replicas' appendonly and save, {THEN_IN_FILES}"
-    problem = warning("aof-given-up", message, weaker[0], hint=hint).with_remarks(PERSISTENCE_CAUTION)
-    yield (
-        problem
-        if is_finished
-        else problem.with_hint("resume the roll, which switches back at its end if it can")
-    )
+    problem = warning("aof-given-up", message, weaker[0])
+    if is_finished:
+        hint = f"give {it_or_them(weaker)} the replicas' appendonly and save, {THEN_IN_FILES}"
+        yield problem.with_hint(hint).with_remarks(PERSISTENCE_CAUTION)
+    else:
+        yield problem.with_hint("resume the roll, which switches back at its end if it can")
