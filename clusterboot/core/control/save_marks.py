@@ -3,11 +3,14 @@
 No INFO field shows whether a node's last save came after a move, and a finished cluster must not fork in
 every run. So a run marks the nodes before keys move, and clears the marks once all files are up to date.
 
-A mark is the number of rejected PFSELFTEST calls in INFO commandstats, modulo 8. A call with an argument
+A mark is the number of rejected PFSELFTEST calls in INFO commandstats, modulo 16. A call with an argument
 raises that number by one. That needs no permission, and leaves no setting to revert. A denied call counts
 too, which is why this uses a command that no client sends.
 
 A restart or CONFIG RESETSTAT clears a mark. So a missing mark never proves that a node has saved.
+
+A run can be killed when it has reached only some nodes, and the others must not seem to have restarted. So
+all nodes get PRESENT before any gets another mark, and keep it until the other marks are gone.
 """
 
 from __future__ import annotations
@@ -21,22 +24,22 @@ from clusterboot.core.nodes.replication_history import has_joined_since_start
 from clusterboot.core.nodes.views import Views
 from clusterboot.errors import NodeFailed
 from clusterboot.wire.ask import COMMAND_STATS, Asker, ask_all, ask_each
-from clusterboot.wire.replies import Command
 
 
 class Mark(IntFlag):
     """What has happened since a node's files were up to date."""
 
     NONE = 0
-    MOVE_BEGUN = 1  # every primary gets this, so that a later restart shows
-    SENT_KEYS = 2  # from its shard
-    RECEIVED_KEYS = 4  # in its shard
+    PRESENT = 1  # nothing yet, or nothing any more
+    MOVE_BEGUN = 2  # every primary gets this, so that a later restart shows
+    SENT_KEYS = 4  # from its shard
+    RECEIVED_KEYS = 8  # in its shard
 
 
 Marks = Mapping[str, Mark]
 
 _COUNTER = "pfselftest"
-_MODULUS = 8
+_MODULUS = 16
 _FORMER_COUNTER = "lastsave"
 _FORMER_MODULUS = 3
 _SENDING_COMMANDS = ("migrate", "cluster|migrateslots", "cluster|syncslots")
@@ -89,24 +92,21 @@ def marks_for(moves: Iterable[tuple[str, str]], views: Views) -> Marks:
 async def add_marks(fleet: Asker, marks: Marks) -> None:
     """Add these marks to those that the nodes have. Raises NodeFailed."""
     stats = await _read_stats(fleet, marks)
-    calls = {name: _calls(_COUNTER, marks[name] & ~_mark_in(stats[name])) for name in marks}
-    sources = {name for name in marks if Mark.SENT_KEYS in marks[name]}
-    # Next to a marked source, an unmarked primary looks as if it had restarted. So the sources come last.
-    await _send(fleet, calls, calls.keys() - sources)
-    await _send(fleet, calls, sources)
+    before = {name: _mark_in(stats[name]) for name in marks}
+    present = {name: before[name] | Mark.PRESENT for name in marks}
+    await _change(fleet, before, present)
+    await _change(fleet, present, {name: present[name] | marks[name] for name in marks})
 
 
 async def clear_marks(fleet: Asker, names: Iterable[str]) -> None:
-    """Clear the marks of these nodes, the sources first (see `add_marks`). Raises NodeFailed."""
+    """Clear the marks of these nodes. Raises NodeFailed."""
     stats = await _read_stats(fleet, names)
-    calls = {}
-    for name in stats:
-        calls[name] = _calls(_COUNTER, -rejected_calls(stats[name], _COUNTER) % _MODULUS)
-        former_count = rejected_calls(stats[name], _FORMER_COUNTER)
-        calls[name] += _calls(_FORMER_COUNTER, -former_count % _FORMER_MODULUS)
-    sources = {name for name in stats if Mark.SENT_KEYS in _mark_in(stats[name])}
-    await _send(fleet, calls, sources)
-    await _send(fleet, calls, calls.keys() - sources)
+    former_calls = {name: -rejected_calls(stats[name], _FORMER_COUNTER) % _FORMER_MODULUS for name in stats}
+    await _count_up(fleet, _FORMER_COUNTER, former_calls)
+    before = {name: mark for name in stats if (mark := _mark_in(stats[name]))}
+    present = dict.fromkeys(before, Mark.PRESENT)
+    await _change(fleet, before, present)
+    await _change(fleet, present, dict.fromkeys(before, Mark.NONE))
 
 
 def _mark_in(stats: _Stats) -> Mark:
@@ -118,13 +118,12 @@ async def _read_stats(fleet: Asker, names: Iterable[str]) -> dict[str, _Stats]:
     return {name: parse_fields(reply) for name, reply in replies.items()}
 
 
-def _calls(counter: str, count: int) -> list[Command]:
-    """Return the calls that raise a counter by `count`."""
-    return [(counter.upper(), "x")] * count
+async def _change(fleet: Asker, old: Marks, new: Marks) -> None:
+    await _count_up(fleet, _COUNTER, {name: (new[name] - old[name]) % _MODULUS for name in new})
 
 
-async def _send(fleet: Asker, calls: Mapping[str, list[Command]], names: Iterable[str]) -> None:
-    with_calls = sorted(name for name in names if calls[name])
-    _, problems = await ask_all(with_calls, lambda name: fleet.ask(name, *calls[name]))
+async def _count_up(fleet: Asker, counter: str, calls: Mapping[str, int]) -> None:
+    names = [name for name, count in calls.items() if count]
+    _, problems = await ask_all(names, lambda name: fleet.ask(name, *[(counter.upper(), "x")] * calls[name]))
     if problems:
         raise NodeFailed(*problems.values())

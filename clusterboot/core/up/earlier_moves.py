@@ -21,7 +21,8 @@ async def lost_key_problems(fleet: Asker, marks: Marks, views: Views) -> list[Pr
     The restart has also cleared the mark that would tell whether the primary was a target, or a source.
     """
     unmarked = [view for view in views.primaries if view.name not in marks and serves_its_dump(view, views)]
-    if not marks or not any(view.accessible_slots for view in unmarked):
+    has_move_begun = any(mark != Mark.PRESENT for mark in marks.values())
+    if not has_move_begun or not any(view.accessible_slots for view in unmarked):
         return []
     marked_sources = [views[name] for name, mark in marks.items() if Mark.SENT_KEYS in mark]
     # Read both sides at the same moment, because their times are compared.

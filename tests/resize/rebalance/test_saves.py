@@ -4,19 +4,23 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
+from itertools import count
 from unittest.mock import AsyncMock
 
 import pytest
 
 from clusterboot.base.slots import Slots
-from clusterboot.core.control.save_marks import Mark
+from clusterboot.core.control.save_marks import Mark, add_marks, clear_marks, marks_for, read_marks
+from clusterboot.core.observe.look import look_at
 from clusterboot.core.results import PlannedMove
+from clusterboot.core.up.earlier_moves import lost_key_problems
 from clusterboot.errors import Interrupted
 from clusterboot.resize.moves.move import Mover
 from clusterboot.resize.rebalance import rebalance as stages
 from clusterboot.topology import Node, Topology
 from clusterboot.wire.replies import Rejected
 from tests.core.up.model import Fleet, up
+from tests.models import virtual_clock
 
 NOW = 1_800_000_000
 INFO = {
@@ -184,6 +188,32 @@ def test_a_restart_before_the_killed_run_stops_no_rerun(fleet, kill):
     fleet.restart("c")
     kill(fleet)
     assert_all_save_once_and_the_sources_last(fleet)
+
+
+@pytest.mark.parametrize("stage", ["set", "cleared"])
+def test_a_kill_while_the_marks_are_changed_looks_like_no_restart(stage):
+    """Two sources send keys, and no node ever saves. The kill comes after each packet in turn."""
+
+    async def problems_after(packets):
+        fleet = Disks()
+        for name in "ac":
+            fleet.calls[name]["migrate"] += 1
+        fleet.info["a"]["uptime_in_seconds"] = 50
+        views = (await look_at(fleet, fleet.nodes)).views
+        marks = marks_for([("a", "b"), ("c", "b")], views)
+        if stage == "cleared":
+            await add_marks(fleet, marks)
+        ask, sent = fleet.ask, count(1)
+
+        async def ask_until_killed(name, *commands):
+            is_lost = commands[0][0] == "PFSELFTEST" and next(sent) > packets
+            return [] if is_lost else await ask(name, *commands)
+
+        fleet.ask = ask_until_killed
+        await (add_marks(fleet, marks) if stage == "set" else clear_marks(fleet, views))
+        return await lost_key_problems(fleet, await read_marks(fleet, views), views)
+
+    assert [virtual_clock.run(problems_after(packets)) for packets in range(13)] == [[]] * 13
 
 
 def test_a_target_saves_first_although_it_has_lost_its_mark(fleet):
