@@ -97,11 +97,14 @@ def test_only_the_excess_of_a_primary_leaves_it(cluster: tuple[Owned, Weights, S
         assert max(now.values()) <= max(was.values()) + 1e-9
     assert max(now.values()) <= max(1.2, *was.values(), 1 + biggest / (whole * min(weights.values())))
 
-    # Each primary gives up its excess, and at most one slot more.
+    # Each primary gives up its excess, and at most one slot more. It may also make room for big slots.
+    big_size = whole * min(weights.values()) / 20
+    big_slots = Slots.from_numbers(slot for slot, size in contents.sizes.items() if size >= big_size)
     for name, before in owned.items():
         given_away = contents.total(before - ends[name])
+        held = contents.total(before | (ends[name] & big_slots))
         share = whole * weights.get(name, 0)
-        assert given_away <= max(0, contents.total(before) - share) + biggest
+        assert given_away <= max(0, held - share) + biggest
 
     assert not moves_by_contents(ends, weights, contents)
 
@@ -113,6 +116,13 @@ def test_a_small_new_primary_gets_slots_although_all_keys_are_in_slots_too_big_f
     ends = after(owned, moves_by_contents(owned, weights, usage))
     assert all(ends.values())
     assert not moves_by_contents(ends, weights, usage)
+
+
+def test_a_primary_makes_room_for_a_slot_that_is_too_big_for_the_others() -> None:
+    owned = dict(zip("abc", split_by_weight(ALL_SLOTS, [0.0, 2.0, 1.0]), strict=True))
+    usage = SlotUsage("keys", {1290: 18_000, 2000: 16_000, 12821: 21_000})
+    ends = after(owned, moves_by_contents(owned, {"a": 1.0, "b": 2.0, "c": 1.0}, usage))
+    assert [usage.total(ends[name]) for name in "abc"] == [18_000, 21_000, 16_000]
 
 
 def three(*sizes: int) -> tuple[Owned, Weights, SlotUsage]:
