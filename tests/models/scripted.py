@@ -84,6 +84,7 @@ class ScriptedFleet:
     def __init__(self, names: Iterable[str], script: Mapping[str, Sequence[Act]]) -> None:
         self.peer_cache: dict[tuple[str, ...], Any] = {}
         self.distance = 0.0
+        self.tls = None
         self.nodes = {name: FakeNode(name, index) for index, name in enumerate(names)}
         for node in self.nodes.values():
             node.knows.add(node.name)

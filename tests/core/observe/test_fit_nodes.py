@@ -24,7 +24,6 @@ MOVED = Rejected("MOVED 1 192.0.2.1:6379")
 def scripted(replies):
     """Return a and b. `replies` has each node's answers, by the first words of the command."""
     fleet = Fleet("ab")
-    fleet.tls = None
 
     def answer(name, command):
         line = " ".join(command)
