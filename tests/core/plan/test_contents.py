@@ -98,7 +98,7 @@ def test_only_the_excess_of_a_primary_leaves_it(cluster: tuple[Owned, Weights, S
     assert max(now.values()) <= max(1.2, *was.values(), 1 + biggest / (whole * min(weights.values())))
 
     # Each primary gives up its excess, and at most one slot more. It may also make room for big slots.
-    big_size = whole * min(weights.values()) / 20
+    big_size = 0.05 * whole * min(weights.values())  # as in the planner: 5% of the smallest share
     big_slots = Slots.from_numbers(slot for slot, size in contents.sizes.items() if size >= big_size)
     for name, before in owned.items():
         given_away = contents.total(before - ends[name])
