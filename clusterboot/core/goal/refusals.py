@@ -261,7 +261,7 @@ def _too_many_leave(situation: Situation) -> Iterator[Problem]:
     owners = [name for name, place in situation.current.items() if place.slots]
     # Unlike `topology.leaving`, this list also has the owners that stay in the cluster as replicas.
     leaving = [name for name in owners if name in topology.leaving or name in drained]
-    max_leaving = len(owners) // 2
+    max_leaving = max(1, len(owners) // 2)  # an only primary has no earlier run to leave in
     excess = len(leaving) - max_leaving
     if excess <= 0:
         return

@@ -175,6 +175,12 @@ def test_half_of_the_primaries_or_needed_replicas_must_not_leave() -> None:
     assert sorted(owners(world)) == ["p2", "p3", "p4"]
 
 
+def test_an_only_primary_can_leave() -> None:
+    world = running(1, 2)
+    live(world, file(world, ["p1-1", "p1-2"], leave="p1"))
+    assert sorted(owners(world)) == ["p1-1"]
+
+
 def test_a_leaving_primary_is_succeeded_by_its_replica_that_the_file_calls_primary() -> None:
     world = running(4, 1)
     keys = {"p3": P, "p4": P, "p2_1": P, "p1_1": R, "p3_1": R, "p4_1": R}
