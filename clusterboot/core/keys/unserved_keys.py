@@ -72,6 +72,8 @@ async def _count_on_node(fleet: Asker, view: View) -> int:
     used, limit = memory_and_limit(view)
     nearly_full = used and limit and used + _TRANSACTION_BYTES > limit
     other_slots = ALL_SLOTS - view.accessible_slots
+    if nearly_full and view.hides_unowned_keys and await _owns_all_keys(fleet, view.name):
+        return 0  # the transaction in `_count_once` would make this node evict keys
     has_most_slots = len(view.accessible_slots) > len(other_slots)
     if (nearly_full or has_most_slots) and not view.hides_unowned_keys:
         # The transaction in `_count_once` would make this node evict keys, or would block it for
