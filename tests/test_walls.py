@@ -78,6 +78,8 @@ WORLD = {
 }
 # The packages that may read a problem's code. The rest decide by its cause, or by the data it was made from.
 CODE_READERS = {"errors", "render"}
+# With --accept, the user names problems by their codes.
+ACCEPTS_CODES = "core/acceptance"
 # Here `code` belongs to other things: entries in clusterboot/explain.md, and function libraries.
 OTHER_CODES = {"cli/commands/explain", "core/keys/functions"}
 PATHS = dict(ALL)
@@ -251,7 +253,7 @@ def test_only_what_shows_problems_compares_their_codes() -> None:
     comparisons = [
         f"{path}:{node.lineno}: {ast.unparse(node)}"
         for module, path in ALL
-        if not within(module, CODE_READERS | OTHER_CODES) and mentions(path, r"\.\s*code\b")
+        if not within(module, {*CODE_READERS, ACCEPTS_CODES, *OTHER_CODES}) and mentions(path, r"\.\s*code\b")
         for node in expressions(path)
         if isinstance(node, ast.Compare) and re.search(r"\.code\b", ast.unparse(node))
     ]

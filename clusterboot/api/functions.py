@@ -31,6 +31,7 @@ def up(
     *,
     rebalance: bool = False,
     dry_run: bool = False,
+    accept: str | Iterable[str] = (),
     wait: float = 0,
     timeout: float | None = None,
 ) -> UpResult:
@@ -39,15 +40,18 @@ def up(
     Raises ClusterbootError if the cluster does not become Ready.
     """
     from clusterboot.api.blocking import run_blocking
+    from clusterboot.runner.accepted_codes import checked_codes
     from clusterboot.runner.up import check_rebalance, new_job, run_up
 
     file = _as_file(topology)
     with hints_for(file):
         limits = time_limits(wait=wait, timeout=timeout)
+        is_one_code = isinstance(accept, str) or not isinstance(accept, Iterable)
+        codes = checked_codes([str(accept)] if is_one_code else [str(code) for code in accept])
         check = check_rebalance if rebalance else None
         access = load_access(file, limits, check=check)
         job = new_job(access, limits, rebalance=rebalance, dry_run=dry_run)
-        result = run_blocking(run_up(job))
+        result = run_blocking(run_up(job._replace(accepted_codes=codes)))
         return from_document(UpResult, render.json.up(result))
 
 

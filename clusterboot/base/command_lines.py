@@ -14,6 +14,7 @@ STATUS = "clusterboot status TOPOLOGY"
 DOWN = "clusterboot down TOPOLOGY"
 HEAL = "clusterboot fault heal TOPOLOGY"
 RERUN_STATUS = f"run '{STATUS}' again"
+SEE_CHANGE_A_SETTING = "if the change is intended, see 'Change a setting' in 'clusterboot explain upgrade'"
 TAKEOVER = "CLUSTER FAILOVER TAKEOVER"
 
 

@@ -8,8 +8,10 @@ from typing import Annotated, Any, Literal
 
 import typer
 
+from clusterboot.base.wording import join_words
 from clusterboot.cli.app import env_option, flag, option
 from clusterboot.cli.completions import complete_files
+from clusterboot.runner.accepted_codes import ACCEPTABLE_CODES
 
 
 def argument(
@@ -39,6 +41,14 @@ Strategy = Annotated[
         "--strategy",
         "The shape of the CLUSTER MEET plan. In a star, one node meets all others. In a chain, each node "
         "meets the next. Both need N-1 MEETs, and gossip does the rest. Default: from the topology, or star.",
+    ),
+]
+Accept = Annotated[
+    list[str] | None,
+    option(
+        "--accept",
+        f"Turn this refusal into a warning; can be repeated. The codes: {join_words(ACCEPTABLE_CODES)}.",
+        "CODE",
     ),
 ]
 Timeout = Annotated[float | None, timeout_option("Timeout for the run.")]

@@ -7,11 +7,13 @@ from itertools import chain
 
 from clusterboot.base.deadline import progress_counter
 from clusterboot.base.wording import join_few
+from clusterboot.core.acceptance import Acceptance, Risk
 from clusterboot.core.application.users import (
     active_users,
     declared_users,
     locked_out,
-    missing_user_refusal,
+    missing_user_risk,
+    replica_users,
     unverified_user_warning,
     unverified_users,
 )
@@ -35,7 +37,14 @@ _OLD_SEARCH = "ft"
 
 
 async def check_users(
-    fleet: Asker, topology: Topology, views: Views, steps: Iterable[object], warn: Warn, *, acted: bool
+    fleet: Asker,
+    topology: Topology,
+    views: Views,
+    steps: Iterable[object],
+    warn: Warn,
+    acceptance: Acceptance,
+    *,
+    acted: bool,
 ) -> None:
     """Raise Refused if `steps` would send clients to a node that rejects their login.
 
@@ -61,18 +70,29 @@ async def check_users(
                 lockouts.append((source, target, user, fault))
                 locked_out_by_source.setdefault(source, []).append(user)
     in_use = await users_in_use(fleet, locked_out_by_source, warn)
-    refusals: dict[tuple[str, str], Problem] = {}  # one for each (target, user), even with several sources
+    risks: dict[tuple[str, str], Risk] = {}  # one for each (target, user), even with several sources
     for source, target, user, fault in lockouts:
         # After a failover, the source replicates the target, so the source's masteruser must work there too.
-        is_target_replica_of_source = views[target].me.primary_id == views[source].id
-        is_used_by_source = is_target_replica_of_source and user == views[source].config.get("masteruser")
+        is_failover = views[target].me.primary_id == views[source].id
+        is_used_by_source = is_failover and user == views[source].config.get("masteruser")
         if user in in_use[source] or is_used_by_source:
-            refusal = missing_user_refusal(target=target, source=source, user=user, fault=fault)
-            refusals.setdefault((target, user), refusal)
-    problems = list(refusals.values())
+            replicates = is_failover and user in await replication_users(fleet, views[source])
+            risk = missing_user_risk(target, source, user, fault, replicates=replicates)
+            risks.setdefault((target, user), risk)
+    problems = acceptance.refusals(risks.values())
     if acted:
         problems = [problem._replace(exit=Exit.NODE) for problem in problems]
     raise_problems(problems)
+
+
+async def replication_users(fleet: Asker, primary: View) -> set[str]:
+    """Return the users that the nodes of a shard log in to each other as. Raises NodeFailed."""
+    masteruser = primary.config.get("masteruser")
+    if masteruser:
+        return {masteruser}
+    # They use the default user or a certificate, or the node rejects CONFIG.
+    [reply] = await fleet.ask(primary.name, ("CLIENT", "LIST"))
+    return set() if isinstance(reply, Rejected) else replica_users(as_text(reply))
 
 
 async def users_in_use(

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING, NamedTuple
 
+from clusterboot.core.acceptance import Acceptance
 from clusterboot.core.nodes.timeouts import tls_forming_seconds
 from clusterboot.core.up.request import StopCommand, UpRequest
 from clusterboot.errors import ClusterbootError, Problem, error_from, usage_error
@@ -38,6 +39,7 @@ class UpJob(NamedTuple):
     local: bool = False
     take_over: tuple[str, ...] = ()
     stop: StopCommand | None = None
+    accepted_codes: frozenset[str] = frozenset()
 
 
 def check_rebalance(topology: Topology) -> None:
@@ -152,6 +154,7 @@ async def _run_connected(
             record_added=job.record_added,
             recorded_settings=recorded,
             stop=job.stop,
+            acceptance=Acceptance(job.accepted_codes, report),
         )
         if job.dry_run:
             return await operation.dry_run(request, hooks)

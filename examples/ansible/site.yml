@@ -11,6 +11,7 @@
     # With --check, nothing is started or changed, so clusterboot cannot plan the steps after that.
     can_plan: "{{ not (ansible_check_mode and new_hosts) }}"
     dry_run: "{{ ['--dry-run'] if ansible_check_mode else [] }}"
+    accept: "{{ [redis_accept] | flatten | map('regex_replace', '^', '--accept=') | list }}"
     inventories: "{{ ansible_inventory_sources | map('regex_replace', '^', '--inventory=') | list }}"
   tasks:
     - name: Require a password
@@ -39,7 +40,7 @@
       ansible.builtin.import_tasks: tasks/clusterboot.yml
       vars:
         subcommand: up
-        arguments: "{{ ['--rebalance'] + (dry_run or ['--wait', '30'])
+        arguments: "{{ ['--rebalance'] + accept + (dry_run or ['--wait', '30'])
                        + ['--', 'ansible-playbook', playbook_dir + '/stop.yml', '--limit={name}']
                        + ['--extra-vars=drained=true'] + inventories }}"
         # The restarts below may raise maxmemory.
@@ -54,7 +55,7 @@
       ansible.builtin.import_tasks: tasks/clusterboot.yml
       vars:
         subcommand: roll
-        arguments: "{{ dry_run + outdated_hosts | map('regex_replace', '^', '--node=') | list
+        arguments: "{{ dry_run + accept + outdated_hosts | map('regex_replace', '^', '--node=') | list
                        + ['--', 'ansible-playbook', playbook_dir + '/restart.yml', '--limit={name}']
                        + inventories }}"
         tolerated: "{{ ['not-as-written'] if ansible_check_mode else [] }}"

@@ -262,7 +262,7 @@ def test_no_server_starts_or_stops_if_that_could_cost_keys(example: Example) -> 
 
 
 @pytest.mark.soak
-def test_no_rerun_turns_off_the_aof_until_the_running_servers_have_done_so(example: Example) -> None:
+def test_no_rerun_turns_off_the_aof_until_that_is_accepted(example: Example) -> None:
     example.hosts("12")
     example.play()
     example.fill()
@@ -270,8 +270,7 @@ def test_no_rerun_turns_off_the_aof_until_the_running_servers_have_done_so(examp
     for _ in range(2):
         assert "weaker-after-restart" in example.play("-e redis_appendonly=false", fails=True)
         assert [name for name, pid in example.processes().items() if pid != before[name]] == ["redis2"]
-    [line] = re.findall(r"`(clusterboot call topology.yaml -- CONFIG SET appendonly no)`", PAGE)
-    example.shell(f"cd {example.folder}; {line.replace('topology', 'local')}")
-    example.play("-e redis_appendonly=false")
+    [option] = re.findall(r"`(-e redis_accept=[a-z-]+)`", PAGE)
+    example.play(f"-e redis_appendonly=false {option}")
     assert not before.items() & example.processes().items()
     assert example.has_all_keys()

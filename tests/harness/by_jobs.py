@@ -8,6 +8,7 @@ from unittest.mock import AsyncMock
 import pytest
 
 from clusterboot.base.slots import Slots
+from clusterboot.core.acceptance import Acceptance
 from clusterboot.core.keys.big_keys import KeySizes
 from clusterboot.core.nodes.views import View
 from clusterboot.errors import refusal
@@ -35,6 +36,7 @@ async def move(fleet: Asker, source: View, target: View, slots: Slots, pace: Job
             nullcontext,
             AsyncMock(return_value=False),
             lambda warning: None,
+            Acceptance(),
         )
     )
     with pytest.MonkeyPatch.context() as patch:

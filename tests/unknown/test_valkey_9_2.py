@@ -5,6 +5,7 @@ from unittest.mock import AsyncMock
 
 import pytest
 
+from clusterboot.core.acceptance import Acceptance
 from clusterboot.core.application.acl_list import parse_users
 from clusterboot.core.application.users import Lockout, locked_out, unverified_users, user_warnings
 from clusterboot.core.keys.big_keys import measure_key
@@ -71,7 +72,9 @@ async def test_a_failover_is_refused_for_an_empty_role_and_gets_a_warning_for_un
 
         fleet = AsyncMock(ask=AsyncMock(side_effect=reply))
         failover = Failover(node="d", peer="a")
-        await check_users(fleet, topology(*views), views, [failover], warnings.extend, acted=False)
+        await check_users(
+            fleet, topology(*views), views, [failover], warnings.extend, Acceptance(), acted=False
+        )
 
     with pytest.raises(Refused, match="d allows no commands for the user app"):
         await fail_over_to(EMPTY_READER, BY_ROLE)

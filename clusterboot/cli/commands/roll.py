@@ -27,6 +27,7 @@ from clusterboot.cli.parameters import timeout_option
 from clusterboot.cli.process import run_async, without_option
 from clusterboot.cli.shell import Shell
 from clusterboot.errors import RESUME_HINT, ClusterbootError, Exit, Interrupted, Problem, usage_error
+from clusterboot.runner.accepted_codes import checked_codes
 from clusterboot.runner.access import open_fleet
 
 if TYPE_CHECKING:
@@ -55,6 +56,7 @@ def roll(
         bool,
         flag("--ephemeral-disks", "Disks never outlive a restart: take back nodes that lose their files."),
     ] = False,
+    accept: parameters.Accept = None,
     dry_run: Annotated[bool, flag("--dry-run", "Print the steps; change nothing.")] = False,
     timeout: Annotated[
         float | None, timeout_option("How long to wait without progress. Your command has no time limit.")
@@ -74,6 +76,7 @@ def roll(
     command.
     """
     file = path or default_file()
+    from clusterboot.core.acceptance import Acceptance
     from clusterboot.disk.added_keys import record_added_keys
     from clusterboot.disk.kept_values import KeptValues
     from clusterboot.resize.roll import roll as operation
@@ -82,6 +85,7 @@ def roll(
     if not user_command:
         example = "clusterboot roll FILE -- ssh {host} sudo systemctl restart redis"
         raise usage_error("no command was given.", f"put it after '--': {example}")
+    accepted_codes = checked_codes(accept or [])
     since_timestamp = None if since is None else _parse_time(since)
     commands_for = partial(_restart_commands, user_command, nodes or ())
     # Building the commands also checks them, so `load_access` builds them once before the password prompt.
@@ -124,6 +128,7 @@ def roll(
                     helper=helper,
                     save_value=KeptValues().save,
                     record_added=record_added_keys,
+                    acceptance=Acceptance(accepted_codes, report),
                 )
                 result = await operation.roll(request)
                 return result, report.warnings

@@ -31,6 +31,7 @@ from clusterboot.cli.process import run_async
 from clusterboot.cli.shell import Shell
 from clusterboot.errors import ClusterbootError, Exit, Problem, Refused, raise_problems, usage_error
 from clusterboot.render import words
+from clusterboot.runner.accepted_codes import checked_codes
 from clusterboot.runner.access import Access
 
 if TYPE_CHECKING:
@@ -88,6 +89,7 @@ def up(
             "NODE",
         ),
     ] = None,
+    accept: parameters.Accept = None,
     wait: parameters.Wait = 0.0,
     timeout: Annotated[
         float | None,
@@ -124,6 +126,7 @@ def up(
         rebalance=rebalance,
         meet_only=meet_only,
     )
+    accepted_codes = checked_codes(accept or [])
     options = ConnectOptions(timeout, ask_pass, wait)
     check = partial(_check_rebalance, user_command) if rebalance else None
     access = load_access(file, options, strategy, check)
@@ -144,6 +147,7 @@ def up(
         local=spawn,
         take_over=tuple(client_address(node) for node in lost_nodes),
         stop=stop,
+        accepted_codes=accepted_codes,
     )
     open_screen = partial(_open_screen, shell, has_stop_command=stop is not None)
     # Print the result or the error only after the screen is cleared and the event loop has stopped.

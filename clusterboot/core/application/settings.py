@@ -11,8 +11,9 @@ from clusterboot.base.wording import with_verb
 from clusterboot.core.application.odd_nodes import less_protected, name_group, odd_groups
 from clusterboot.core.application.shared_files import shares_a_directory
 from clusterboot.core.nodes.borrowed import NODE_TIMEOUT, is_lowered_without_mark, original_settings
+from clusterboot.core.nodes.memory import are_similar_caches
 from clusterboot.core.nodes.views import View, Views, group_pairs, to_int
-from clusterboot.errors import Problem, warning
+from clusterboot.errors import Kind, Problem, warning
 
 _POLICY = "maxmemory-policy"
 _EVENTS = "notify-keyspace-events"
@@ -239,7 +240,10 @@ def _eviction(nodes: _Nodes) -> Iterator[Problem]:
     for shard in nodes.shards(nodes.views).values():
         change = "the replacement" if any(name in nodes.retiring for name in shard) else "a failover"
         effect = f"{change} changes how much their shard can hold"
-        yield from nodes.compare("maxmemory", _without_outgrown(nodes, shard), effect, caution=caution)
+        # A maxmemory that is a share of each host's RAM differs a little. A cache does not mind.
+        kind = Kind.NOTE if are_similar_caches(nodes.views.only(shard).values()) else Kind.OTHER
+        for problem in nodes.compare("maxmemory", _without_outgrown(nodes, shard), effect, caution=caution):
+            yield problem._replace(kind=kind)
 
 
 def _without_outgrown(nodes: _Nodes, shard: Sequence[str]) -> list[str]:

@@ -7,6 +7,7 @@ from enum import StrEnum
 
 from clusterboot.base.command_lines import call_line
 from clusterboot.base.wording import join_few, with_verb
+from clusterboot.core.acceptance import Risk
 from clusterboot.core.application.acl_list import ANY_LOGIN, User, Users
 from clusterboot.core.application.key_access import is_data_command
 from clusterboot.core.application.odd_nodes import name_group, odd_groups
@@ -34,6 +35,8 @@ _KEY_MOVING_COMMANDS = {"migrate", "restore-asking"}
 # A connection counts as in use until it has been idle this long. The limit includes the pooled connections of
 # a quiet application, but excludes a forgotten redis-cli.
 _MAX_IDLE_SECONDS = 300
+# The cost of accepting that a user is missing.
+LOCKOUT_COST = "those clients are locked out"
 
 
 # Three items: the nodes on which a user differs, a verb that says how, and the other nodes. The verb is None
@@ -70,6 +73,12 @@ def active_users(client_list: str) -> set[str]:
         if is_subscriber or works_with_keys:
             active.add(client.get("user", ""))
     return active
+
+
+def replica_users(client_list: str) -> set[str]:
+    """Return the users that replicas have logged in as, according to a reply to CLIENT LIST."""
+    clients = map(parse_client, client_list.splitlines())
+    return {client.get("user", "") for client in clients if "S" in client.get("flags", "")}
 
 
 class Lockout(StrEnum):
@@ -230,12 +239,16 @@ def _differences(
             yield odd, None, others
 
 
-def missing_user_refusal(target: str, source: str, user: str, fault: Lockout) -> Problem:
-    """Return the refusal to move clients from `source` to `target`, where `user` would be locked out."""
-    message = f"{target} {fault} the user {user}, which clients are using on {source}, so it cannot take "
-    message += "over slots."
+def missing_user_risk(target: str, source: str, user: str, fault: Lockout, *, replicates: bool) -> Risk:
+    """Return the risk of moving clients from `source` to `target`, where `user` would be locked out.
+
+    `replicates` means that nodes are going to log in to `target` as that user.
+    """
+    logins = "replicas" if replicates else "clients"
+    message = f"{target} {fault} the user {user}, which {logins} are using on {source}."
     hint = "give it the same user, with ACL SETUSER and in its config file or aclfile, then rerun the same "
     hint += f"command. '{definitions_line(source)}' shows the definition"
     if fault is Lockout.NO_COMMANDS:
         hint += " and any roles"
-    return refusal("user-missing", message, node=target, peer=source, hint=hint)
+    problem = refusal("user-missing", message, node=target, peer=source, hint=hint)
+    return Risk(problem, "" if replicates else LOCKOUT_COST, user)

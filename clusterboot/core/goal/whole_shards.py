@@ -12,7 +12,7 @@ from dataclasses import replace
 
 from clusterboot.base.slots import Slots
 from clusterboot.core.goal.stages import FinalTarget, slots_owned_and_wanted
-from clusterboot.core.nodes.memory import data_size, free_memory, memory_and_limit, without_keys
+from clusterboot.core.nodes.memory import data_size, free_memory, holds_as_much, room_needed, without_keys
 from clusterboot.core.nodes.versions import missing_modules, mixed_formats
 from clusterboot.core.nodes.views import View, Views, to_int
 from clusterboot.core.plan.placement import Place, Places, placement_of
@@ -20,9 +20,6 @@ from clusterboot.core.plan.shares import slot_shares
 from clusterboot.core.plan.steps import Failover, Step
 from clusterboot.core.safety.preflight import replication_refusals
 from clusterboot.topology import Topology
-
-# A smaller node takes a whole shard only if it has this many times the memory that the keys need.
-_HEADROOM_FACTOR = 1.1
 
 
 def with_whole_shards(topology: Topology, current: Places, final: FinalTarget, views: Views) -> FinalTarget:
@@ -117,11 +114,8 @@ def _is_on(view: View, setting: str) -> bool:
 
 def _has_room(new: View, old: View) -> bool:
     """Whether `new` can keep all keys of `old`. Its maxmemory applies only once it is the primary."""
-    _, old_limit = memory_and_limit(old)
-    _, new_limit = memory_and_limit(new)
-    if old_limit and new_limit and new_limit >= old_limit:
-        return True
-    return free_memory(without_keys(new)) >= _HEADROOM_FACTOR * data_size(old.info)
+    needed = room_needed(data_size(old.info), old, new)
+    return holds_as_much(new, old) or free_memory(without_keys(new)) >= needed
 
 
 def with_synced_successors(views: Views, steps: Iterable[Step]) -> Views:

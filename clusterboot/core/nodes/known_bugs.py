@@ -1,4 +1,4 @@
-"""The published bugs of the servers that clusterboot's own operations would trigger. Pure.
+"""The known bugs of the servers that clusterboot's own operations would trigger. Pure.
 
 The comment on each bug says what happens, and what clusterboot does about it. docs/servers.md lists the same
 bugs for users, and also those that clusterboot can do nothing about.
@@ -10,6 +10,7 @@ from collections.abc import Collection, Sequence
 from math import inf
 from typing import NamedTuple
 
+from clusterboot.core.nodes.memory import may_evict
 from clusterboot.core.nodes.views import View
 
 # The first and the last affected version. `inf` means that no fixed version is known.
@@ -17,7 +18,7 @@ VersionRange = tuple[tuple[float, ...], tuple[float, ...]]
 
 
 class KnownBug(NamedTuple):
-    """A bug's issue or pull request, and the versions that have the bug."""
+    """A bug's issue or pull request, if it has one, and the versions that have the bug."""
 
     source: str
     redis: Sequence[VersionRange] = ()
@@ -59,6 +60,10 @@ WRONG_DATABASE = KnownBug(
     "valkey-io/valkey#4952 and #4920", valkey=[((9, 0, 0), (9, 0, 6)), ((9, 1, 0), (9, 1, 2))]
 )
 
+# Atomic move: if the target evicts keys during the import, its replicas keep those keys, at equal offsets.
+# The import can also fail with OOM. Slots are copied if the target may evict keys (`atomic_move_risk`).
+REPLICAS_KEEP_EVICTED_KEYS = KnownBug("seen on 9.1.2, but not on 9.2.2", valkey=[((9, 0, 0), (9, 1, inf))])
+
 # RESTORE, loading a file: XDEL and an exact MINID trim can leave a stream's first block without entries, also
 # on older servers. Redis refuses such a stream since 8.8, so an atomic move loses it. 8.12 fixes the trim.
 # Slots are copied if the source has deleted entries (`atomic_move_risk`). `core/keys/rejected_values` says
@@ -91,6 +96,8 @@ def atomic_move_risk(source: View, target: View, used: Collection[str], *, sever
     """
     if WRONG_DATABASE.affects(source, target) and several_databases:
         return f"an atomic move could put writes into the wrong database ({WRONG_DATABASE.source})"
+    if REPLICAS_KEEP_EVICTED_KEYS.affects(target) and may_evict(target):
+        return "an atomic move could leave evicted keys on replicas (Valkey before 9.2)"
     if EMPTY_STREAM_BLOCK.affects(source, target) and any(command in used for command in _STREAM_DELETIONS):
         return f"an atomic move could lose a stream with deleted entries ({EMPTY_STREAM_BLOCK.source})"
     if source.kind == "redis" and store_elements_differently(source, target):  # Valkey sends only commands

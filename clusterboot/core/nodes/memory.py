@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import replace
 from math import inf
 
@@ -22,6 +22,10 @@ SAFE_PERCENT = 80
 # With a volatile- policy, a node runs out of keys to evict gradually. Once fewer of its keys than this
 # have a TTL, the other keys alone make it nearly full.
 _MIN_EVICTABLE_PERCENT = 100 - NEARLY_FULL_PERCENT
+# A full cache evicts keys all day. So another node may take its place with this share of the room.
+_CACHE_SHARE = 0.95
+# Any other keys need this many times their size, because hash tables grow and clients keep writing.
+_RESERVE_FACTOR = 1.1
 # A client's buffers and one write may use this many bytes.
 _WRITE_BYTES = 1_000_000
 # On a small node, the buffers and the write are assumed to use at most this fraction of maxmemory.
@@ -84,12 +88,12 @@ def is_full(view: View) -> bool:
     running_trims = to_int(view.cluster.get("cluster_slot_migration_active_trim_running", ""))
     if pending_frees or running_trims:
         return False
-    return _evictable_keys(view) == 0
+    return _evictable_keys(view, on=view) == 0
 
 
-def _evictable_keys(view: View) -> int | None:
-    """Return how many keys a node's maxmemory-policy lets it evict; None if the policy is unknown."""
-    policy = view.info.get("maxmemory_policy", "")
+def _evictable_keys(view: View, on: View) -> int | None:
+    """Return how many of a node's keys the maxmemory-policy of `on` may evict; None if it is unknown."""
+    policy = on.info.get("maxmemory_policy", "")
     if policy.startswith("volatile-"):
         # Only keys with a TTL can be evicted. A database line looks like "keys=3,expires=0,avg_ttl=0".
         databases = [line.split(",") for name, line in view.info.items() if name.startswith("db")]
@@ -99,12 +103,83 @@ def _evictable_keys(view: View) -> int | None:
     return 0 if policy == "noeviction" else None
 
 
-def _can_make_room(view: View) -> bool:
-    """Whether a node can evict keys to keep accepting writes once it is full."""
-    evictable = _evictable_keys(view)
+def can_make_room(view: View, on: View) -> bool:
+    """Return whether `on` could evict enough of a node's keys to keep accepting writes once it is full."""
+    evictable = _evictable_keys(view, on)
     if not evictable:
         return False
     return 100 * evictable >= _MIN_EVICTABLE_PERCENT * view.key_count
+
+
+def may_evict(view: View) -> bool:
+    """Return whether a node has a maxmemory, and a policy that evicts keys there."""
+    _, limit = memory_and_limit(view)
+    return bool(limit) and view.info.get("maxmemory_policy", "noeviction") != "noeviction"
+
+
+def is_full_cache(view: View) -> bool:
+    """Return whether a node is at or near its maxmemory, and stays there by evicting keys.
+
+    Its evicted_keys would not tell, because that is 0 after a failover, a restart or CONFIG RESETSTAT.
+    """
+    used, limit = memory_and_limit(view)
+    is_nearly_full = bool(used and limit and percent_full(used, limit) >= NEARLY_FULL_PERCENT)
+    return is_nearly_full and can_make_room(view, on=view)
+
+
+def stays_a_cache(source: View, target: View) -> bool:
+    """Return whether `source` is a full cache whose keys `target` can evict too."""
+    return is_full_cache(source) and can_make_room(source, on=target)
+
+
+def room_needed(size: float, source: View, target: View) -> float:
+    """Return the bytes that `target` must have free for `size` bytes of the keys of `source`."""
+    return size * (_CACHE_SHARE if stays_a_cache(source, target) else _RESERVE_FACTOR)
+
+
+def holds_as_much(node: View, other: View) -> bool:
+    """Return whether a node's maxmemory is at least that of `other`, or nearly so for a full cache."""
+    _, limit = memory_and_limit(node)
+    _, other_limit = memory_and_limit(other)
+    share = _CACHE_SHARE if stays_a_cache(other, node) else 1.0
+    return (limit or inf) >= share * (other_limit or inf)
+
+
+def are_similar_caches(views: Collection[View]) -> bool:
+    """Return whether all these nodes evict keys when they are full, and have nearly the same maxmemory."""
+    if not all(may_evict(view) and (not view.key_count or can_make_room(view, on=view)) for view in views):
+        return False
+    limits = [memory_and_limit(view)[1] or 0 for view in views]
+    return min(limits) >= _CACHE_SHARE * max(limits)
+
+
+def keys_to_evict(node: View, used: float, holdings: Iterable[tuple[View, float]]) -> float | None:
+    """Return how many keys a node would evict if it `used` that many bytes; None if it would reject writes.
+
+    `holdings` has each node whose keys it would hold, with the bytes of those keys.
+    """
+    evictable_bytes = 0.0
+    evictable_keys = 0.0
+    for source, size in holdings:
+        if source.key_count and size:
+            evictable = _evictable_keys(source, on=node) or 0
+            evictable_bytes += size * evictable / source.key_count
+            evictable_keys += evictable * size / max(data_size(source.info), size)
+    _, limit = memory_and_limit(node)
+    assert limit, "a node without maxmemory has room for everything"
+    if not evictable_bytes or percent_full(used - evictable_bytes, limit) >= NEARLY_FULL_PERCENT:
+        return None
+    return max(0, used - limit) / evictable_bytes * evictable_keys
+
+
+def eviction_cost(keys: float | None) -> str:
+    """Return a result of `keys_to_evict` as the cost of a `Risk`."""
+    if keys is None:
+        return ""
+    if keys < 2:
+        return "some keys may be evicted"
+    rounded = float(f"{keys:.2g}")  # it is an estimate, so two digits are enough
+    return f"about {rounded:,.0f} keys would be evicted"
 
 
 def data_size(info: Mapping[str, str]) -> int:
@@ -149,7 +224,7 @@ def _low_memory_warnings(primaries: Iterable[View]) -> Iterator[Problem]:
     percent_by_name = {}
     for view in primaries:
         used, limit = memory_and_limit(view)
-        if not (used and limit and view.me.slots) or _can_make_room(view):
+        if not (used and limit and view.me.slots) or can_make_room(view, on=view):
             continue
         # A primary that already rejects writes is reported as not Ready instead.
         if percent_full(used, limit) >= NEARLY_FULL_PERCENT and not is_full(view):
@@ -204,5 +279,5 @@ def uneven_memory_warnings(topology: Topology, views: Views) -> Iterator[Problem
         hint = f"set 'balance: memory' in the topology file{extra_step}, then {hint}"
     usage = f"{fullest} uses {percent_by_name[fullest]}% of its maxmemory"
     message = f"{usage}, but no other primary uses more than {percent_by_name[runner_up]}%."
-    kind = Kind.NOTE if _can_make_room(views[fullest]) else Kind.OTHER  # a full cache that evicts is healthy
+    kind = Kind.NOTE if is_full_cache(views[fullest]) else Kind.OTHER  # a full cache that evicts is healthy
     yield warning("memory-uneven", message, fullest, hint=hint, kind=kind)

@@ -7,11 +7,12 @@ from collections.abc import Iterable
 from functools import partial
 
 from clusterboot.base.causes import Cause
+from clusterboot.core.acceptance import Acceptance
 from clusterboot.core.application.replication_logins import CERTIFICATE_LOGIN
 from clusterboot.core.nodes.parsing import parse_info
 from clusterboot.core.nodes.views import Views, to_int
 from clusterboot.core.observe.setups import ACL_LIST, users_by_node
-from clusterboot.core.safety.fitness import Setup, may_have_evicted, transfer_refusals, transfers
+from clusterboot.core.safety.fitness import Setup, may_have_evicted, transfer_risks, transfers
 from clusterboot.errors import Exit, NodeFailed, Problem
 from clusterboot.topology import Topology
 from clusterboot.wire.ask import FAST_POLL_SECONDS, Asker, ask_all, ask_each, now, with_distance
@@ -28,7 +29,13 @@ _KEY_PROBES = (("GET", "{no-such-key}"), *acl_probes("DEL", "PSYNC", "CONFIG SET
 
 
 async def unfit_node_problems(
-    fleet: Asker, topology: Topology, views: Views, steps: Iterable[object], *, acted: bool
+    fleet: Asker,
+    topology: Topology,
+    views: Views,
+    steps: Iterable[object],
+    acceptance: Acceptance,
+    *,
+    acted: bool,
 ) -> list[Problem]:
     """Return the refusals for the unfit nodes that `steps` would give keys to. Raises NodeFailed.
 
@@ -42,7 +49,7 @@ async def unfit_node_problems(
         if is_failover and may_have_evicted(views[replica], views[primary]):
             missing_keys = await _count_missing_keys(fleet, replica, primary)
             setups[replica] = setups[replica]._replace(missing_keys=missing_keys)
-    refusals = transfer_refusals(planned, setups, topology)
+    refusals = acceptance.refusals(transfer_risks(planned, setups, topology))
     return [problem._replace(exit=Exit.NODE) for problem in refusals] if acted else refusals
 
 

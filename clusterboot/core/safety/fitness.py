@@ -2,12 +2,12 @@
 
 A node is unfit if it would expose or drop keys that the other node keeps safe:
 
-    always             it has a user that is open (`acl_list.User.is_open`), and the other does not
-    for a failover     its maxmemory is below both the data and the other's maxmemory. By default, a replica
-                       ignores that limit until it takes over. Otherwise, it may already have evicted keys
-    after its restart  its maxmemory is too low, or it persists less
+    always          it has a user that is open (`acl_list.User.is_open`), and the other does not
+    for a failover  its maxmemory is below both the data and the other's maxmemory. By default, a replica
+                    ignores that limit until it takes over. Otherwise, it may already have evicted keys
 
 The usual cause is a setting that was made only at runtime, or that a new node's config file lacks.
+`roll` applies these rules after each restart too (`resize/roll/weakened_nodes`).
 """
 
 from __future__ import annotations
@@ -15,16 +15,24 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
-from clusterboot.base.command_lines import call_line, quote_argument
+from clusterboot.base.command_lines import SEE_CHANGE_A_SETTING, call_line
 from clusterboot.base.wording import count_of, megabytes
+from clusterboot.core.acceptance import Risk
 from clusterboot.core.application.acl_list import Users
 from clusterboot.core.application.settings import persistence_of, settings_of
 from clusterboot.core.nodes.masterauth import primary_by_replica
-from clusterboot.core.nodes.memory import NEARLY_FULL_PERCENT, memory_and_limit, percent_full
+from clusterboot.core.nodes.memory import (
+    data_size,
+    eviction_cost,
+    holds_as_much,
+    is_full_cache,
+    keys_to_evict,
+    memory_and_limit,
+)
 from clusterboot.core.nodes.replication_history import is_in_sync_with
 from clusterboot.core.nodes.views import View, Views, to_int
 from clusterboot.core.plan.steps import Detach, Failover, MoveSlots, Replicate
-from clusterboot.errors import Problem, node_problem, refusal
+from clusterboot.errors import Problem, refusal
 from clusterboot.topology import Auth, Topology
 
 _DEFAULT_USER = "default"
@@ -102,45 +110,28 @@ def _replicas_of(primary: str, primary_of: Mapping[str, str]) -> list[str]:
     return [name for name in primary_of if primary_of[name] == primary]
 
 
-def transfer_refusals(
+def transfer_risks(
     planned: Iterable[Transfer], setups: Mapping[str, Setup], topology: Topology
-) -> list[Problem]:
-    """Return the refusals for the targets that are unfit. Each fault is named once, with its first source."""
-    refusals: dict[tuple[str, str | None], Problem] = {}
+) -> list[Risk]:
+    """Return the risks of the targets that are unfit. Each fault is named once, with its first source."""
+    risks: dict[tuple[str, str | None], Risk] = {}
     for transfer in planned:
         source = setups[transfer.source]
         target = setups[transfer.target]
-        for user in _opened_users(target, [source], topology):
-            refusals.setdefault((transfer.target, user), _open_user_refusal(transfer, user))
+        for user in opened_users(target, [source], topology):
+            future_replica = source.view if transfer.is_failover else None
+            risk = open_user_risk(_open_user_refusal(transfer, user), user, future_replica)
+            risks.setdefault((transfer.target, user), risk)
         if not transfer.is_failover:
             continue
         if target.missing_keys:
-            refusals.setdefault((transfer.target, None), _evicted_refusal(target, source.view))
-        if shortage := _memory_shortage(target.view, [source.view]):
-            refusals.setdefault((transfer.target, None), _memory_refusal(transfer, shortage))
-    return list(refusals.values())
+            risks.setdefault((transfer.target, None), _evicted_risk(target, source.view))
+        if shortage := memory_shortage(target.view, [source.view]):
+            risks.setdefault((transfer.target, None), _memory_risk(transfer, shortage))
+    return list(risks.values())
 
 
-def weakened_problems(
-    node: Setup, others: Sequence[Setup], primary: View, topology: Topology
-) -> list[Problem]:
-    """Return the reasons to stop because a restart has made `node` weaker than all `others`.
-
-    `others` has the same node before its restart, or else nodes that show how it used to be.
-    """
-    name = node.view.name
-    problems = [_opened_problem(name, user) for user in _opened_users(node, others, topology)]
-    # Shards may differ in size, so only the node's own shard shows how much memory it needs.
-    former = [other.view for other in others if other.view.name == name]
-    if shortage := _memory_shortage(node.view, [primary, *former]):
-        problems.append(_shrunk_problem(node.view, shortage))
-    weakest = min(others, key=lambda other: other.durability)
-    if _persists_less(node, weakest):
-        problems.append(_lost_persistence_problem(node, weakest))
-    return problems
-
-
-def _opened_users(node: Setup, others: Sequence[Setup], topology: Topology) -> Iterator[str]:
+def opened_users(node: Setup, others: Sequence[Setup], topology: Topology) -> Iterator[str]:
     """Yield the users that are open on `node`, but on none of the `others`."""
     for user in sorted(node.open_users):
         is_closed_elsewhere = all(_keeps_out(other, user) for other in others)
@@ -166,33 +157,42 @@ def _is_declared_open(user: str, node: Setup, others: Sequence[Setup], topology:
     return any(logins[other.view.name] != login for other in others)
 
 
-class _Shortage(NamedTuple):
-    """A node's maxmemory, the memory that its shard uses, and the primary's maxmemory (0: none), in bytes."""
+def open_user_risk(problem: Problem, user: str, future_replica: View | None) -> Risk:
+    """Return the risk for a `problem` about an open user. `future_replica` will replicate that node."""
+    config = future_replica.config if future_replica else {}
+    # AUTH without a username is an error if the default user has no password.
+    if user == _DEFAULT_USER and config.get("masterauth") and not config.get("masteruser"):
+        return Risk(problem.with_remarks(SEE_CHANGE_A_SETTING))
+    return Risk(problem, "its keys need no password", user)
+
+
+class Shortage(NamedTuple):
+    """A node's maxmemory, the memory that its shard uses, and the primary's maxmemory (0: none), in bytes.
+
+    `cost` is as in `Risk`.
+    """
 
     limit: int
     used: int
     primary_limit: int
+    cost: str
 
     @property
     def phrase(self) -> str:
         """Completes "the node …"."""
         phrase = f"has a maxmemory of {megabytes(self.limit)} for {megabytes(self.used)} of data, so as a "
-        return phrase + "primary it would evict keys or reject writes"
+        return phrase + f"primary it would {'evict keys' if self.cost else 'reject writes'}"
 
 
-def _memory_shortage(node: View, others: Sequence[View]) -> _Shortage | None:
-    """Return the shortage if `node` can hold less than all `others`, and not the data of the first of them.
-
-    A full cache is over its limit too, but then the limits are equal.
-    """
+def memory_shortage(node: View, others: Sequence[View]) -> Shortage | None:
+    """Return the shortage if `node` can hold less than all `others`, and not the data of the first one."""
+    primary = others[0]
     _, limit = memory_and_limit(node)
-    used, primary_limit = memory_and_limit(others[0])
-    if not limit or not used or used <= limit:
+    used, primary_limit = memory_and_limit(primary)
+    if not limit or not used or used <= limit or any(holds_as_much(node, other) for other in others):
         return None
-    other_limits = (memory_and_limit(other)[1] for other in others)
-    if any(other_limit is not None and other_limit <= limit for other_limit in other_limits):
-        return None
-    return _Shortage(limit, used, primary_limit or 0)
+    evicted = keys_to_evict(node, used, [(primary, data_size(primary.info))])
+    return Shortage(limit, used, primary_limit or 0, eviction_cost(evicted))
 
 
 def may_have_evicted(replica: View, primary: View) -> bool:
@@ -203,105 +203,49 @@ def may_have_evicted(replica: View, primary: View) -> bool:
     if replica.info.get("maxmemory_policy", "noeviction") == "noeviction":
         return False
     has_evicted = to_int(primary.info.get("evicted_keys", "")) > 0
-    if _is_nearly_full(primary) and (has_evicted or _is_nearly_full(replica)):
+    if is_full_cache(primary) and (has_evicted or is_full_cache(replica)):
         return False  # a full cache gives up keys anyway
     # After an atomic move, each node deletes the moved keys at its own pace.
     is_trimming = to_int(primary.cluster.get("cluster_slot_migration_active_trim_running", "")) > 0
     return is_in_sync_with(replica.info, primary.info) and not is_trimming
 
 
-def _is_nearly_full(view: View) -> bool:
-    used, limit = memory_and_limit(view)
-    return bool(used and limit and percent_full(used, limit) >= NEARLY_FULL_PERCENT)
-
-
-def _persists_less(node: Setup, other: Setup) -> bool:
-    may_have_save_points = "save" not in node.known_settings  # it rejects CONFIG
-    if may_have_save_points and persistence_of(other.known_settings) == "save":
-        return False
-    return node.durability < other.durability
-
-
-def _open_phrase(user: str) -> str:
+def open_phrase(user: str) -> str:
+    """Return the words that complete "the node …" for an open user."""
     return f"lets anybody get at keys as the user {user}"
 
 
 def _open_user_refusal(transfer: Transfer, user: str) -> Problem:
     source, target, _ = transfer
-    message = f"{target} {_open_phrase(user)}, unlike {source}, so it would expose them."
-    hint = "give that user the same password and rules there, or disable it, both with ACL SETUSER and in "
-    hint += "the config file or aclfile. Then rerun the same command"
+    message = f"{target} {open_phrase(user)}, unlike {source}, so it would expose them."
+    hint = "give that user the same password and rules there, with ACL SETUSER and in the config file or "
+    hint += "aclfile, then rerun the same command"
     return refusal("user-open", message, node=target, peer=source, hint=hint)
 
 
-def _memory_refusal(transfer: Transfer, shortage: _Shortage) -> Problem:
+def _memory_risk(transfer: Transfer, shortage: Shortage) -> Risk:
     source, target, _ = transfer
     raise_limit = call_line([target], f"CONFIG SET maxmemory {shortage.primary_limit}")
     hint = f"run '{raise_limit}', change its config file too, then rerun the same command"
-    return refusal("too-little-memory", f"{target} {shortage.phrase}.", node=target, peer=source, hint=hint)
+    problem = refusal(
+        "too-little-memory", f"{target} {shortage.phrase}.", node=target, peer=source, hint=hint
+    )
+    return Risk(problem, shortage.cost)
 
 
-def _evicted_refusal(replica: Setup, primary: View) -> Problem:
+def _evicted_risk(replica: Setup, primary: View) -> Risk:
     name = replica.view.name
     message = f"{name} lacks at least {count_of(replica.missing_keys, 'key')} of {primary.name}, probably "
-    message += "because it has evicted keys, so it cannot take over."
+    message += "because it has evicted keys."
     limits = [memory_and_limit(view)[1] or 0 for view in (primary, replica.view)]
     higher_limit = max(limits) if all(limits) else 0  # 0 means no limit
-    hint = f"{_full_sync_repair(higher_limit)}. Then rerun the same command"
-    return refusal("too-little-memory", message, node=name, peer=primary.name, hint=hint)
+    hint = f"{full_sync_repair(higher_limit)}. Then rerun the same command"
+    problem = refusal("too-little-memory", message, node=name, peer=primary.name, hint=hint)
+    return Risk(problem, "a failover loses those keys")
 
 
-def _full_sync_repair(limit: int) -> str:
+def full_sync_repair(limit: int) -> str:
+    """Return the hint that gives a replica the maxmemory `limit`, and the keys that it has evicted."""
     # With its dump.rdb, a replica would only catch up on the writes that it has missed.
-    repair = (
-        f"set 'maxmemory {limit}' in its config file. For a full sync, stop it, delete its dump.rdb and any "
-    )
-    return repair + "AOF, and start it"
-
-
-def _opened_problem(name: str, user: str) -> Problem:
-    hint = f"restore that user's password and rules in the config or ACL files, and restart {name} again. "
-    # Name no command. One that dropped only the password would leave the other nodes' rules open to anybody.
-    hint += "If the change is intended, see 'Change a setting' in 'clusterboot explain upgrade'"
-    return _weakened_problem(name, _open_phrase(user), hint)
-
-
-def _shrunk_problem(node: View, shortage: _Shortage) -> Problem:
-    name = node.name
-    if node.me.is_replica and to_int(node.info.get("evicted_keys", "")):  # since its restart, so as a replica
-        repair = _full_sync_repair(shortage.primary_limit)
-    else:
-        repair = _set_again(name, f"maxmemory {shortage.primary_limit}")
-    hint = _repair_or_spread(repair, [f"CONFIG SET maxmemory {shortage.limit}"])
-    return _weakened_problem(name, shortage.phrase, hint)
-
-
-def _lost_persistence_problem(node: Setup, other: Setup) -> Problem:
-    name = node.view.name
-    save_points = other.known_settings.get("save", "")
-    turn_off = []
-    if persistence_of(other.known_settings) == "appendonly":
-        phrase = "has no AOF (appendonly)"
-        repair = _set_again(name, "appendonly yes")
-        turn_off.append("CONFIG SET appendonly no")
-    else:
-        phrase = "has no save points (save)"
-        repair = _set_again(name, f"save {quote_argument(save_points)}")
-    if save_points and node.known_settings.get("save") == "":
-        turn_off.append('CONFIG SET save ""')
-    return _weakened_problem(name, phrase, _repair_or_spread(repair, turn_off))
-
-
-def _set_again(name: str, setting: str) -> str:
-    # A node that gets appendonly only from its config file starts from an old AOF, or empty.
-    return f"run '{call_line([name], f'CONFIG SET {setting}')}', and only then add that to the config files"
-
-
-def _repair_or_spread(repair: str, same_change: Iterable[str]) -> str:
-    """Return a hint. `same_change` has the commands that make the other nodes as weak."""
-    on_all_nodes = " && ".join(call_line((), command) for command in same_change)
-    return f"{repair}. If the change is intended, run '{on_all_nodes}' instead"
-
-
-def _weakened_problem(name: str, phrase: str, hint: str) -> Problem:
-    return node_problem("weaker-after-restart", f"since its restart, {name} {phrase}.", name, hint=hint)
+    repair = f"set 'maxmemory {limit}' in its config file. For a full sync, stop it, "
+    return repair + "delete its dump.rdb and any AOF, and start it"

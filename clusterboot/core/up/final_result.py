@@ -177,7 +177,7 @@ def add_outcome(run: Run, error: ClusterbootError) -> None:
             error.problems += (run.rebalance.unfinished,)
         error.activity = _describe_wait(run)
     error.problems = tuple(with_status_first_hint(problem, run.views) for problem in error.problems)
-    error.warnings = tuple(run.warnings)
+    error.warnings = (*run.acceptance.warnings, *run.warnings)
     changed = run.actor.done or run.rebalance.moved.slots or run.rebalance.stops().stopped
     if run.goal is not None and changed:
         error.partial_result = result_so_far(run)

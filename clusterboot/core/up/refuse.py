@@ -37,7 +37,8 @@ async def check_before_changes(run: Run, goal: Goal) -> None:
     holders = [view.name for view in with_keys if not run.rebalance.gets_slots_back(view, lost)]
     problems = await keys_elsewhere_problems(run.fleet, steps, holders, lost)
     problems += await run.rebalance.other_run_refusals(goal)
-    problems += await unfit_node_problems(run.fleet, run.topology, views, steps, acted=bool(run.actor.done))
+    acted = bool(run.actor.done)
+    problems += await unfit_node_problems(run.fleet, run.topology, views, steps, run.acceptance, acted=acted)
     commands = [(step.node, command_for(step, views)) for step in steps if not isinstance(step, MoveSlots)]
     lacking = await missing_permissions(run.fleet, commands, run.rebalance.permission_probes(goal))
     lacking += await run.rebalance.missing_stop_permissions(goal)

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, NamedTuple
 
 from clusterboot.base.slots import NO_SLOTS, Slots
+from clusterboot.core.acceptance import Acceptance
 from clusterboot.core.results import RecordAddedKeys, SaveValue
 
 if TYPE_CHECKING:
@@ -52,6 +53,7 @@ class UpRequest:
     `served`: the slots that had an owner when the caller looked. If such a slot has lost its owner, the run
         fails instead of assigning the slot.
     `needs_permissions`: even a dry run fails if an ACL rule is missing, because a real run will follow.
+    `acceptance`: the refusals that the user has overruled.
     """
 
     topology: Topology
@@ -73,3 +75,4 @@ class UpRequest:
     stop: StopCommand | None = None
     served: Slots = NO_SLOTS
     needs_permissions: bool = False
+    acceptance: Acceptance = field(default_factory=Acceptance)

@@ -178,6 +178,7 @@ class Run:
         self.last_event: Event | None = None  # the last event that shows what the run is doing
         self.warnings = events.Warnings(self.report)
         self.excuse = excuse_for(self.warnings, dry_run=dry_run and not request.needs_permissions)
+        self.acceptance = request.acceptance
         self.warn = self.warnings.add
         self.warn(request.warnings)
 
@@ -395,7 +396,9 @@ def result_so_far(run: Run, plan: Plan | None = None) -> UpResult:
     rebalance = run.rebalance
     assert goal is not None, "there is no outcome before the first look"
     assert run.verdict is not None, "the first look ends with a verdict"
-    warnings = dict.fromkeys((*run.given_up, *run.warnings))  # without repeats, in order
+    warnings = dict.fromkeys(
+        (*run.given_up, *run.acceptance.warnings, *run.warnings)
+    )  # without repeats, in order
     has_boost_news = boost.used or bool(boost.reason)
     return UpResult(
         topology=run.topology,

@@ -14,6 +14,7 @@ from typing import ClassVar
 
 from clusterboot.base.deadline import note_progress
 from clusterboot.base.slots import Slots
+from clusterboot.core.acceptance import Acceptance
 from clusterboot.core.keys.big_keys import KeySizes
 from clusterboot.core.keys.functions import library_refusals, read_libraries
 from clusterboot.core.keys.node_keys import batches, count_keys, read_keyspace
@@ -77,6 +78,7 @@ class JobMover:
     reserve_target: Callable[[], AbstractAsyncContextManager[None]]
     awaits_former_primary: Callable[[View], Awaitable[bool]]
     warn: Callable[[Problem], None]
+    acceptance: Acceptance
     # Jobs leave no slots to reopen. If a job's source or target dies, the other node cleans up.
     opens_slots: ClassVar = False
 
@@ -156,7 +158,7 @@ class JobMover:
             await self._migrate(source, target, trial_slots, state)
             await self._migrate(source, target, other_slots, state)
             return
-        window = job_window(self.fleet, source, target, slots)
+        window = job_window(self.fleet, source, target, slots, self.acceptance)
         job = await self._run_job(window, keys)
         if job.moved:
             state.keys += keys
@@ -231,6 +233,7 @@ class JobMover:
                     conflicts=self.conflicts,
                     report_progress=self.report_progress,
                     pace=pace,
+                    acceptance=self.acceptance,
                 )
                 await mover.move(source, target, batch, state)
 

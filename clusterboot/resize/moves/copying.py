@@ -18,6 +18,7 @@ from functools import partial
 from typing import ClassVar
 
 from clusterboot.base.slots import Slots
+from clusterboot.core.acceptance import Acceptance
 from clusterboot.core.keys.big_keys import measure_keys
 from clusterboot.core.keys.node_keys import (
     KEYSPACE,
@@ -29,7 +30,7 @@ from clusterboot.core.keys.node_keys import (
     parse_keyspace,
 )
 from clusterboot.core.nodes.views import View
-from clusterboot.errors import NodeFailed, Problem, node_problem
+from clusterboot.errors import NodeFailed, Problem, node_problem, raise_problems
 from clusterboot.resize.moves.claims import give_up_first
 from clusterboot.resize.moves.conflicting_values import ConflictingValues
 from clusterboot.resize.moves.copy_pace import CopyPace
@@ -55,7 +56,7 @@ ReportProgress = Callable[[Callable[[], Awaitable[int]]], AbstractAsyncContextMa
 class WindowCopy:
     """Copies one window of slots from their owner to the target."""
 
-    def __init__(self, sender: KeySender, slots: Slots) -> None:
+    def __init__(self, sender: KeySender, slots: Slots, acceptance: Acceptance) -> None:
         self._sender = sender
         self._slots = slots
         self._fleet = sender.fleet
@@ -64,7 +65,7 @@ class WindowCopy:
         self._state = sender.state
         self._pace = sender.pace
         self._handover = Handover(self._fleet, self._source, self._target)
-        self._losses = TargetLosses(self._source, self._target, slots)
+        self._losses = TargetLosses(self._source, self._target, slots, acceptance)
 
     async def move(self, *, source_first: bool = False) -> None:
         """Move the slots, except any that get `stuck`. The slots may already be open between the two nodes.
@@ -87,8 +88,7 @@ class WindowCopy:
                 await give_up_first(self._fleet, self._source, self._target, done, claim)
             else:
                 await claim()
-        if problem := self._losses.memory_problem:
-            raise NodeFailed(problem)
+        raise_problems(self._losses.memory_problems())
 
     async def _check_open_slots(self) -> None:
         """Measure the keys of slots that were already open. If a key is too big, add its slot to `stuck`."""
@@ -216,6 +216,7 @@ class CopyMover:
     conflicts: ConflictingValues
     report_progress: ReportProgress
     pace: CopyPace
+    acceptance: Acceptance
     source_first: bool = False  # see `WindowCopy.move`
     # Slots are open while they move. If the source or target dies, the replica that replaces it needs the
     # same importing or migrating states.
@@ -240,7 +241,7 @@ class CopyMover:
             return state.keys
 
         async with self.report_progress(moved_keys):
-            await WindowCopy(sender, slots).move(source_first=self.source_first)
+            await WindowCopy(sender, slots, self.acceptance).move(source_first=self.source_first)
 
     async def must_wait(self, source: View, old_target: View, target: View) -> bool:
         """Return whether the window must stay open until `old_target` is back from its failover.

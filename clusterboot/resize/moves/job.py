@@ -11,6 +11,7 @@ from typing import ClassVar
 
 from clusterboot.base.causes import Cause
 from clusterboot.base.slots import NO_SLOTS, Slots, leading_slots
+from clusterboot.core.acceptance import Acceptance
 from clusterboot.core.nodes.parsing import read_peers
 from clusterboot.core.nodes.views import View, to_int
 from clusterboot.core.observe.running_jobs import Job
@@ -86,12 +87,15 @@ class Window(ABC):
     in the writes to its slots.
     """
 
-    def __init__(self, fleet: Asker, source: View, target: View, slots: Slots) -> None:
+    def __init__(
+        self, fleet: Asker, source: View, target: View, slots: Slots, acceptance: Acceptance
+    ) -> None:
         """Set up the window; nothing else may be moving its slots."""
         self.fleet = fleet
         self.source = source
         self.target = target
         self.slots = slots
+        self.acceptance = acceptance
         self.starved = False
 
     async def run(self) -> Job:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from clusterboot.base.slots import Slots
+from clusterboot.core.acceptance import Acceptance
 from clusterboot.core.nodes.views import View, Views, group_pairs
 from clusterboot.core.observe.running_jobs import Job
 from clusterboot.resize.moves import redis_jobs, valkey_jobs
@@ -12,11 +13,11 @@ from clusterboot.resize.moves.job import JobPace, Window
 from clusterboot.wire.ask import Asker
 
 
-def job_window(fleet: Asker, source: View, target: View, slots: Slots) -> Window:
+def job_window(fleet: Asker, source: View, target: View, slots: Slots, acceptance: Acceptance) -> Window:
     """Return the window that moves `slots` with the right kind of job for the source."""
     if source.kind == "valkey":
-        return valkey_jobs.JobWindow(fleet, source, target, slots)
-    return redis_jobs.TaskWindow(fleet, source, target, slots)
+        return valkey_jobs.JobWindow(fleet, source, target, slots, acceptance)
+    return redis_jobs.TaskWindow(fleet, source, target, slots, acceptance)
 
 
 def pace_for(source: View) -> JobPace:

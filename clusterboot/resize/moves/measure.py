@@ -13,6 +13,8 @@ from collections.abc import Mapping, Sequence
 from clusterboot.base.causes import Cause
 from clusterboot.base.slots import Slots, union
 from clusterboot.base.wording import join_few, with_verb
+from clusterboot.core.acceptance import Acceptance
+from clusterboot.core.application.replication_logins import CERTIFICATE_LOGIN
 from clusterboot.core.keys.big_keys import KeySizes, measure_keys
 from clusterboot.core.keys.functions import function_copy_problems
 from clusterboot.core.keys.modules import module_refusals
@@ -27,7 +29,7 @@ from clusterboot.core.safety.preflight import databases_needed, describe_databas
 from clusterboot.errors import Exit, NodeFailed, Problem, error_from, node_problem, refusal
 from clusterboot.resize.moves.disabled_commands import disabled_del_refusals, nodes_lacking
 from clusterboot.resize.moves.risks import read_risk, risk_warning
-from clusterboot.resize.moves.target_memory import memory_refusals
+from clusterboot.resize.moves.target_memory import memory_risks
 from clusterboot.wire.ask import Asker
 from clusterboot.wire.node_commands import acl_probes
 from clusterboot.wire.permissions import missing_permissions
@@ -86,6 +88,7 @@ async def measure_moves(
     contents: SlotUsage | None = None,
     attaching: Sequence[Replicate] = (),
     excuse: Excuse = excuse_nothing,
+    acceptance: Acceptance | None = None,
 ) -> tuple[PlannedMove, ...]:
     """Return what each step would move, and how.
 
@@ -136,7 +139,7 @@ async def measure_moves(
             )
             for step in steps
         ]
-        problems += memory_refusals(moves, views)
+        problems += (acceptance or Acceptance()).refusals(memory_risks(moves, views))
         checks = [
             module_refusals(fleet, owner_by_source[step.node], views[step.peer], step.slots) for step in steps
         ]
@@ -289,10 +292,11 @@ async def job_login_problem(fleet: Asker, source: View, target: View, failure: s
     """
     if source.kind == "redis":
         return None
-    [config_reply] = await fleet.ask(source.name, ("CONFIG", "GET", "masteruser"))
-    user = parse_config(config_reply).get("masteruser") or "default"
+    user = await _job_user(fleet, source, target)
     if match := re.search(r"NOPERM User (\S+) has", failure):
         user = match[1]  # the failure names the user and proves the problem, so no test is needed
+    elif user is None:
+        return None
     else:
         dry_runs = [("ACL", "DRYRUN", user, *test) for test in _LOGIN_TESTS]
         replies = await fleet.ask(target.name, *dry_runs)
@@ -301,8 +305,19 @@ async def job_login_problem(fleet: Asker, source: View, target: View, failure: s
         if all(reply == "OK" or isinstance(reply, Rejected) for reply in replies):
             return None
     message = f"{target.name} does not allow the user {user} to migrate slots, but {source.name} logs in as "
-    message += "that user (primaryuser)."
+    message += "that user (primaryuser or its certificate)."
     return node_problem("no-permission", message, target.name, source.name, **acl_remedy(user, _LOGIN_RULES))
+
+
+async def _job_user(fleet: Asker, source: View, target: View) -> str | None:
+    """Return the user that a Valkey source logs in as, or None if only a job can show that."""
+    if "masterauth" not in source.config:  # it rejects CONFIG
+        return None
+    if source.config["masterauth"]:
+        return source.config["masteruser"] or "default"
+    # Without masterauth, the source sends no AUTH. The target may then take the user from its certificate.
+    [reply] = await fleet.ask(target.name, ("CONFIG", "GET", CERTIFICATE_LOGIN))
+    return "default" if parse_config(reply).get(CERTIFICATE_LOGIN, "off") == "off" else None
 
 
 async def _database_refusals(fleet: Asker, pairs: Sequence[tuple[View, View]], views: Views) -> list[Problem]:

@@ -21,6 +21,7 @@ from typing import TypeVar
 
 from clusterboot.base.causes import Cause
 from clusterboot.base.slots import Slots, union
+from clusterboot.core.acceptance import Acceptance
 from clusterboot.core.control.dump_checks import checking_dumps
 from clusterboot.core.nodes.known_bugs import LOSES_NEW_SLOTS, store_elements_differently
 from clusterboot.core.nodes.views import View, Views, group_pairs
@@ -68,9 +69,11 @@ class Mover:
         save_value: SaveValue | None = None,
         record_added: RecordAddedKeys | None = None,
         before_move: BeforeMove = ignore_move,
+        acceptance: Acceptance | None = None,
     ) -> None:
         self._fleet = fleet
         self._before_move = before_move
+        self._acceptance = acceptance or Acceptance()
         self.report = report
         self.conflicts = ConflictingValues(fleet, save_value, self.warn)
         self.merge = Merge(fleet, record_added, before_move)
@@ -195,6 +198,7 @@ class Mover:
                 conflicts=self.conflicts,
                 report_progress=self._report_progress,
                 pace=CopyPace(move.key_bytes, move.keys_by_slot),
+                acceptance=self._acceptance,
             )
         return JobMover(
             fleet=self._fleet,
@@ -204,6 +208,7 @@ class Mover:
             reserve_target=partial(self._schedule.reserve_target, move.step.peer),
             awaits_former_primary=self._members.awaits_former_primary,
             warn=self.warn,
+            acceptance=self._acceptance,
         )
 
     async def _run_move(self, move: PlannedMove, mover: CopyMover | JobMover) -> bool:

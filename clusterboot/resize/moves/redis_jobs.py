@@ -85,7 +85,7 @@ class TaskWindow(Window):
     async def start(self) -> None:
         """Start the task, unless it is already running."""
         self._id = ""
-        self._losses = TargetLosses(self.source, self.target, self.slots)
+        self._losses = TargetLosses(self.source, self.target, self.slots, self.acceptance)
         bounds: list[str] = []
         for low, high in self.slots.ranges:
             bounds += [str(low), str(high)]
@@ -130,7 +130,7 @@ class TaskWindow(Window):
         start_deadline = waiting_since + _START_SECONDS
         while True:
             task = await self._read_target_task()
-            if self._losses.memory_problem or self._losses.rejection_problem(moved=task.moved):
+            if self._losses.memory_problems() or self._losses.rejection_problem(moved=task.moved):
                 await self._abort(task)  # always raises
             if task.moved:
                 return await self._wait_for_source(task)
@@ -162,7 +162,7 @@ class TaskWindow(Window):
             at_source = task._replace(node=self.source.name, exports=True)
             await cancel(self.fleet, [task, at_source])
             task = await self._read_target_task()
-        problems = [self._losses.rejection_problem(moved=task.moved), self._losses.memory_problem]
+        problems = [self._losses.rejection_problem(moved=task.moved), *self._losses.memory_problems()]
         raise NodeFailed(*(problem for problem in problems if problem))
 
     async def cancel(self) -> None:

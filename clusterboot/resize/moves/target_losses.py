@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections import defaultdict
 
 from clusterboot.base.slots import Slots
+from clusterboot.core.acceptance import Acceptance, Risk
+from clusterboot.core.nodes.memory import can_make_room, stays_a_cache
 from clusterboot.core.nodes.parsing import parse_fields
 from clusterboot.core.nodes.views import View, to_int
 from clusterboot.errors import Problem, node_problem
@@ -22,10 +24,11 @@ _EVICTED = "evicted_keys"
 class TargetLosses:
     """Counts the commands that `target` has rejected and the keys it has evicted since the first INFO."""
 
-    def __init__(self, source: View, target: View, slots: Slots) -> None:
+    def __init__(self, source: View, target: View, slots: Slots, acceptance: Acceptance) -> None:
         self._source = source
         self._target = target
         self._slots = slots
+        self._acceptance = acceptance
         self._last_counts: dict[str, int] = {}
         self._rejected = 0
         self._evicted = 0
@@ -51,25 +54,25 @@ class TargetLosses:
         if limit > 0 and used > limit:
             self._exceeded_maxmemory = True
 
-    @property
-    def memory_problem(self) -> Problem | None:
-        """The problem to report if the target has filled up, although it was expected to have enough room.
+    def memory_problems(self) -> list[Problem]:
+        """Return the problem if the target has filled up, although it was expected to have enough room.
 
-        A Redis task ignores the target's maxmemory, so the target evicts keys afterward. There is no problem
-        if the source has also evicted keys. The cluster is then used as a cache, where eviction is normal.
+        A Redis task ignores the target's maxmemory, so the target evicts keys afterward. In a full cache,
+        that is no problem, because clients fill any room that it has.
         """
-        is_cache = to_int(self._source.info.get(_EVICTED, "")) > 0
         has_filled_up = self._exceeded_maxmemory or self._evicted > 0
-        if not has_filled_up or is_cache:
-            return None
+        if not has_filled_up or stays_a_cache(self._source, self._target):
+            return []
         source = self._source.name
         target = self._target.name
         eviction_remark = f" and evicted {self._evicted:,} of its keys" if self._evicted else ""
         message = f"{target} reached its maxmemory{eviction_remark} while receiving {self._slots.phrase} "
-        message += f"from {source}. No more slots will be moved."
+        message += f"from {source}."
         hint = f"raise maxmemory on {target} or give it fewer slots ('weight' in the topology)"
         hint += ", then rerun the same command"
-        return node_problem("too-little-memory", message, node=target, peer=source, hint=hint)
+        problem = node_problem("too-little-memory", message, node=target, peer=source, hint=hint)
+        cost = "more keys would be evicted" if can_make_room(self._source, on=self._target) else ""
+        return self._acceptance.refusals([Risk(problem, cost)])
 
     def rejection_problem(self, *, moved: bool) -> Problem | None:
         """Return the problem for a target that rejected some of the commands from a Redis task.

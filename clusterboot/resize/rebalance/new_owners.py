@@ -17,12 +17,13 @@ from clusterboot.resize.handover import check_users, index_warnings
 async def check_new_owners(run: Run, steps: Sequence[Step], views: Views) -> None:
     """Raise an error if `steps` would risk keys or lock clients out, and warn about lesser harm."""
     acted = bool(run.actor.done)
-    raise_problems(await unfit_node_problems(run.fleet, run.topology, views, steps, acted=acted))
+    unfit = await unfit_node_problems(run.fleet, run.topology, views, steps, run.acceptance, acted=acted)
+    raise_problems(unfit)
     checked = steps
     if run.request.take_over:
         # A missing user must not delay the recovery from a lost node. Spreading the primaries can wait.
         checked = [step for step in steps if isinstance(step, Failover) and step.spreads]
-    await check_users(run.fleet, run.topology, views, checked, run.warn, acted=acted)
+    await check_users(run.fleet, run.topology, views, checked, run.warn, run.acceptance, acted=acted)
     run.warn(await index_warnings(run.fleet, views, steps))
     # Do not warn about a barred node that the topology declares as a primary.
     barred = run.topology.barred - declared_primaries(run.topology)

@@ -112,6 +112,7 @@ class Rebalance(UpHooks):
             save_value=request.save_value,
             record_added=request.record_added,
             before_move=self._before_move,
+            acceptance=run.acceptance,
         )
         self._failed_stages = 0
         self._saves = PendingSaves(run)
@@ -257,7 +258,7 @@ class Rebalance(UpHooks):
             views_after_detach = views.with_views(detached)
             attaching = _replicate_steps(goal.full_plan.steps)
             self.planned_moves = await measure_moves(
-                run.fleet, moves, views_after_detach, self.contents, attaching, run.excuse
+                run.fleet, moves, views_after_detach, self.contents, attaching, run.excuse, run.acceptance
             )
             if run.dry_run:  # a real run copies what it can, and warns only about the rest
                 run.warn([move.warning for move in self.planned_moves if move.warning])
@@ -515,7 +516,7 @@ class Rebalance(UpHooks):
             # Measuring again may repeat the work of `measure`. The deadline counts the start of a measurement
             # as progress the first time, and later only if more slots have moved.
             run.deadline.note_progress(self._mover.moved.slots, key="measure")
-            moves = await measure_moves(run.fleet, steps, views, self.contents)
+            moves = await measure_moves(run.fleet, steps, views, self.contents, acceptance=run.acceptance)
         pairs = [(step.node, step.peer) for step in steps]
         for source, target in dict.fromkeys(pairs):  # each pair once, in order
             # Wait until the target's AOF is complete, because the source's AOF drops each key that moves.

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
+from dataclasses import replace
 
 from clusterboot.base.causes import Cause
+from clusterboot.core.acceptance import Acceptance
 from clusterboot.core.control.lock import expiry_warnings, find_other_run
 from clusterboot.core.nodes.masterauth import masterauth_refusals
 from clusterboot.core.nodes.views import Views
@@ -85,12 +87,15 @@ async def check_successors(
     request: RollRequest, steps: Sequence[Step], views: Views, warn: Warn, *, acted: bool
 ) -> None:
     """Raise an error if a failover in `steps` would risk keys or lock clients out."""
-    raise_problems(await unfit_node_problems(request.fleet, request.topology, views, steps, acted=acted))
-    await check_users(request.fleet, request.topology, views, steps, warn, acted=acted)
+    fleet = request.fleet
+    topology = request.topology
+    raise_problems(await unfit_node_problems(fleet, topology, views, steps, request.acceptance, acted=acted))
+    await check_users(fleet, topology, views, steps, warn, request.acceptance, acted=acted)
 
 
 async def unfit_successors(request: RollRequest, steps: Iterable[Failover], views: Views) -> set[str]:
-    """Return the nodes whose failover in `steps` would be refused. Raises NodeFailed."""
+    """Return the nodes whose failover in `steps` would be refused without --accept. Raises NodeFailed."""
+    request = replace(request, acceptance=Acceptance())
     unfit = set()
     for step in steps:
         try:

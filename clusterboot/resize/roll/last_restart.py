@@ -2,17 +2,24 @@
 
 A run stops at the first group that comes back weaker, or is killed first. So only the group that has
 restarted last can be such a group, and the other shards show how it used to be. Nodes may differ on purpose,
-as with an AOF only on replicas. A node is therefore compared with its counterpart in each other shard.
+as with an AOF only on replicas, or a small extra replica. So a node is suspected of having lost persistence
+or memory only if its shard now has fewer nodes with that than every other shard.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from functools import partial
 
+from clusterboot.core.acceptance import Risk
 from clusterboot.core.nodes.replication_history import has_joined_since_start
 from clusterboot.core.nodes.views import Views, group_pairs
-from clusterboot.core.safety.fitness import Setup
+from clusterboot.core.safety.fitness import Setup, memory_shortage
 from clusterboot.resize.roll.restart_order import Group
+from clusterboot.resize.roll.weakened_nodes import lost_persistence_risks, opened_risks, shrunk_risks
+from clusterboot.topology import Topology
+
+_Shard = Sequence[Setup]
 
 
 def last_restarted(views: Views, groups: Iterable[Group], finished: Collection[str]) -> list[Group]:
@@ -31,20 +38,52 @@ def last_restarted(views: Views, groups: Iterable[Group], finished: Collection[s
     return [group for group in restarted if any(uptimes[name] <= longest for name in group)]
 
 
-def counterparts(
-    name: str, restarted: Group, setups: Mapping[str, Setup], *, is_skipped: bool
-) -> list[Setup]:
-    """Return the nodes that show how `name`, one of the `restarted` nodes, was set up before its restart.
+def suspected_risks(
+    name: str, restarted: Group, setups: Mapping[str, Setup], topology: Topology, *, is_skipped: bool
+) -> Iterator[Risk]:
+    """Yield the ways in which its restart has probably weakened `name`, one of the `restarted` nodes.
 
     `is_skipped` means that this run does not restart the node again.
     """
-    shards = group_pairs((setup.view.me.primary_id or setup.view.id, setup) for setup in setups.values())
-    untouched = [shard for shard in shards.values() if not any(node.view.name in restarted for node in shard)]
+    node = setups[name]
+    views = Views({other: setup.view for other, setup in setups.items()})
+    primary = views.primary_of(node.view)
+    shards = group_pairs((views.primary_of(setup.view).name, setup) for setup in setups.values())
+    touched = {views.primary_of(views[other]).name for other in restarted}
+    untouched = {owner: shard for owner, shard in shards.items() if owner not in touched}
     if not untouched:
         # A loss cannot be told from a difference on purpose. Assume a loss if the run seems to be resumed.
-        return [setup for other, setup in setups.items() if is_skipped and other not in restarted]
-    node = setups[name]
-    own_shard = shards[node.view.me.primary_id or node.view.id]
-    is_most_durable = all(node.durability >= other.durability for other in own_shard)
-    choose = max if is_most_durable else min
-    return [choose(shard, key=lambda other: other.durability) for shard in untouched]
+        others = [setup for other, setup in setups.items() if other not in restarted]
+        if others and is_skipped:
+            yield from opened_risks(node, others, primary, topology)
+            yield from shrunk_risks(node.view, primary)
+            yield from lost_persistence_risks(node, min(others, key=lambda other: other.durability))
+        return
+
+    def has_room(setup: Setup) -> bool:
+        return memory_shortage(setup.view, [views.primary_of(setup.view)]) is None
+
+    own_shard = shards[primary.name]
+    yield from opened_risks(node, [setups[owner] for owner in untouched], primary, topology)
+    if _has_fewest(own_shard, untouched.values(), has_room):
+        yield from shrunk_risks(node.view, primary)
+    if model := _lost_persistence(node, own_shard, untouched.values()):
+        yield from lost_persistence_risks(node, model)
+
+
+def _lost_persistence(node: Setup, own_shard: _Shard, others: Collection[_Shard]) -> Setup | None:
+    """Return a node of the `others` with the best persistence that `node` and its shard lack."""
+    models = {setup.durability: setup for shard in others for setup in shard}
+    for level in sorted(models, reverse=True):
+        if level > node.durability and _has_fewest(own_shard, others, partial(_persists, level)):
+            return models[level]
+    return None
+
+
+def _persists(level: int, node: Setup) -> bool:
+    return node.durability >= level
+
+
+def _has_fewest(shard: _Shard, others: Iterable[_Shard], is_counted: Callable[[Setup], bool]) -> bool:
+    count = sum(map(is_counted, shard))
+    return all(count < sum(map(is_counted, other)) for other in others)

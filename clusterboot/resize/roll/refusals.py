@@ -7,8 +7,9 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 
 from clusterboot.base.command_lines import REBALANCE, UP, call_lines
 from clusterboot.base.wording import join_few, join_words
+from clusterboot.core.goal.situation import root_primary
 from clusterboot.core.nodes.known_bugs import REJECTS_OWN_NODES_CONF
-from clusterboot.core.nodes.masterauth import masterauth_refusals
+from clusterboot.core.nodes.masterauth import masterauth_refusals, primary_by_replica
 from clusterboot.core.nodes.versions import server_title
 from clusterboot.core.nodes.views import Views, to_int
 from clusterboot.core.plan.steps import Failover, Restart
@@ -73,8 +74,10 @@ def _without_enough_replicas(
     restarts: Iterable[Restart], views: Views, needed: Mapping[str, int]
 ) -> list[str]:
     """Return the nodes that would reject writes during one of the restarts if they were the primary."""
-    shard_by_node = {name: view.me.primary_id or view.id for name, view in views.items()}
-    replica_counts = Counter(view.me.primary_id for view in views.values() if view.me.is_replica)
+    # Just after a failover, a replica may still follow the former primary.
+    primary_of = primary_by_replica(views)
+    shard_by_node = {name: root_primary(name, primary_of) for name in views}
+    replica_counts = Counter(shard_by_node[name] for name in primary_of)
     most_away: Counter[str] = Counter()  # by shard, the most nodes that restart at once
     for step in restarts:
         most_away |= Counter(shard_by_node[name] for name in step.nodes)

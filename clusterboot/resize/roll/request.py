@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
+from clusterboot.core.acceptance import Acceptance
 from clusterboot.core.control.boost import Helper
 from clusterboot.core.control.lock import Lock
 from clusterboot.core.results import RecordAddedKeys, SaveValue
@@ -27,7 +28,7 @@ class RollRequest:
     only those nodes have to restart. With `ephemeral_disks`, no node keeps its files across a restart.
 
     `helper` is a separate process that reverts settings if this process is killed while slots are moving.
-    `save_value` and `record_added` are as for `up`. `lock` is set once this run has the cluster lock.
+    `save_value`, `record_added` and `acceptance` are as for `up`. `lock` is set once this run has the lock.
     """
 
     topology: Topology
@@ -46,6 +47,7 @@ class RollRequest:
     save_value: SaveValue | None = None
     record_added: RecordAddedKeys | None = None
     lock: Lock | None = None
+    acceptance: Acceptance = field(default_factory=Acceptance)
 
     @property
     def groups(self) -> list[Group]:

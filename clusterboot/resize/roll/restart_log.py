@@ -4,32 +4,31 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable
 
+from clusterboot.core.acceptance import Acceptance, Risk
 from clusterboot.core.nodes.borrowed import original_settings
-from clusterboot.core.nodes.parsing import parse_fields, rejected_calls
 from clusterboot.core.nodes.views import View, Views
 from clusterboot.core.observe.fit_nodes import read_logins
-from clusterboot.core.safety.fitness import Setup, weakened_problems
+from clusterboot.core.safety.fitness import Setup
 from clusterboot.errors import Problem, raise_problems
 from clusterboot.events import Note, Reporter, Warnings
-from clusterboot.resize.handover import users_in_use
+from clusterboot.resize.handover import replication_users, users_in_use
 from clusterboot.resize.roll import restarts
-from clusterboot.resize.roll.last_restart import counterparts
+from clusterboot.resize.roll.last_restart import suspected_risks
 from clusterboot.resize.roll.restart_order import Group
+from clusterboot.resize.roll.weakened_nodes import weakened_risks
 from clusterboot.topology import Topology
-from clusterboot.wire.ask import COMMAND_STATS, Asker, ask_each
+from clusterboot.wire.ask import Asker, ask_each
 from clusterboot.wire.replies import parse_config
-
-# This call needs no permission, and counts as rejected in INFO commandstats until the next restart.
-_MARK_AS_CHECKED = ("TIME", "x")
 
 
 class RestartLog:
     """The restarts of one run. `changes` is as in `RollResult`. The methods raise NodeFailed."""
 
-    def __init__(self, fleet: Asker, topology: Topology, report: Reporter) -> None:
+    def __init__(self, fleet: Asker, topology: Topology, report: Reporter, acceptance: Acceptance) -> None:
         self._fleet = fleet
         self._topology = topology
         self._report = report
+        self._acceptance = acceptance
         self.changes: list[tuple[str, str]] = []
         self.warnings = Warnings(report)
         # If several nodes lose the same thing, only the warning about the first node is kept.
@@ -75,40 +74,32 @@ class RestartLog:
         """
         used_by_group = self._users_before_restart
         self._users_before_restart = set()
-        problems = []
+        risks: list[Risk] = []
         while self._unchecked:
             before, after = self._unchecked.pop(0)
             view = views[after.view.name]  # during a full sync, INFO shows no AOF
-            primary = views.primary_of(view)
-            problems += weakened_problems(after._replace(view=view), [before], primary, self._topology)
-            problems += await self._check_users(before, after, views, used_by_group)
-        raise_problems(problems)
-
-    async def mark_as_checked(self, names: Iterable[str]) -> None:
-        """Tell later runs that these nodes have lost nothing, even if they differ from the others."""
-        await ask_each(self._fleet, names, _MARK_AS_CHECKED)
+            risks += weakened_risks(before, after._replace(view=view), views.primary_of(view), self._topology)
+            risks += await self._check_users(before, after, views, used_by_group)
+        raise_problems(self._acceptance.refusals(risks))
 
     async def weakened_earlier(
         self, groups: Collection[Group], views: Views, skipped: Collection[str]
     ) -> list[Problem]:
         """Return the problems of the nodes that are still weakened, in `groups` that restarted before."""
-        group_of = {name: group for group in groups for name in group}
-        stats = await ask_each(self._fleet, group_of, COMMAND_STATS)
-        unchecked = [name for name in group_of if not rejected_calls(parse_fields(stats[name]), "time")]
-        if not unchecked:
+        if not groups:
             return []
         setups = await self._read_all(views)
-        problems = []
-        for name in unchecked:
-            primary = views.primary_of(views[name])
-            if others := counterparts(name, group_of[name], setups, is_skipped=name in skipped):
-                problems += weakened_problems(setups[name], others, primary, self._topology)
-        return problems
+        risks: list[Risk] = []
+        for group in groups:
+            for name in group:
+                risks += suspected_risks(name, group, setups, self._topology, is_skipped=name in skipped)
+        return self._acceptance.refusals(risks)
 
     async def _check_users(
-        self, before: Setup, after: Setup, members: Collection[str], used_by_group: set[str]
-    ) -> list[Problem]:
+        self, before: Setup, after: Setup, members: Views, used_by_group: set[str]
+    ) -> list[Risk]:
         lost = restarts.lost_users(before, after)
+        self._acceptance.lost_users.update(lost)
         # If no user was lost, ask no member.
         users_by_member = dict.fromkeys(members, lost) if lost else {}
         in_use = await users_in_use(self._fleet, users_by_member, self.warnings.add)
@@ -119,7 +110,14 @@ class RestartLog:
         # If both dicts have a warning about the same loss, the earlier warning wins.
         self._warning_by_loss = new_warning_by_loss | self._warning_by_loss
         self.warnings.add(self._warning_by_loss.values())
-        return [restarts.lost_user_problem(before.view.name, user, lost[user]) for user in needed]
+        node = members[after.view.name]
+        for_replication = set()
+        if needed and node.me.is_replica:
+            for_replication = await replication_users(self._fleet, members.primary_of(node))
+        return [
+            restarts.lost_user_risk(node.name, user, lost[user], replicates=user in for_replication)
+            for user in needed
+        ]
 
     async def _read(self, view: View) -> Setup:
         setups = await self._read_all(Views({view.name: view}))

@@ -35,7 +35,8 @@ class SwitchBack(NamedTuple):
     """At the end of a run, the shards of `nodes` may fail over until the spread is as good as `enough`.
 
     None stands for the best possible spread. But first, each shard gets a primary with the lowest of its
-    `ranks` (`durability.Durability.ranks`). No `unfit` node takes over.
+    `ranks` (`durability.Durability.ranks`). An `unfit` node is chosen only if its primary has to restart
+    and has no other replica. `roll/checks` then refuses that step.
     """
 
     nodes: frozenset[str] = frozenset()
@@ -121,19 +122,17 @@ def plan_restarts(
     switch_back: SwitchBack = _NO_SWITCH_BACK,
 ) -> tuple[Step, ...]:
     """Return all remaining steps, in order. The nodes in `done` need no restart."""
-    planner = _Planner(topology, views, done, switch_back.ranks)
+    planner = _Planner(topology, views, done, switch_back)
     planner.restart_groups(groups)
     planner.restart_single_nodes()
-    planner.switch_back(switch_back)
+    planner.switch_back()
     return tuple(planner.steps)
 
 
 class _Planner:
     """Collects the steps, and tracks the roles and versions that the nodes will have after them."""
 
-    def __init__(
-        self, topology: Topology, views: Views, done: Collection[str], durability_ranks: Mapping[str, int]
-    ) -> None:
+    def __init__(self, topology: Topology, views: Views, done: Collection[str], goal: SwitchBack) -> None:
         self.steps: list[Step] = []
         self._nodes = {node.name: node for node in topology.nodes}
         self._done = set(done)
@@ -142,7 +141,8 @@ class _Planner:
         # The topology has the bars from the start of the run, because a restart drops one set at runtime.
         self._barred = topology.barred.union(name for name, view in views.items() if is_barred(view))
         self._priorities = {name: view.replica_priority for name, view in views.items()}
-        self._durability_ranks = {name: durability_ranks.get(name, 0) for name in views}
+        self._durability_ranks = {name: goal.ranks.get(name, 0) for name in views}
+        self._goal = goal
         self._owners = {name for name, view in views.items() if view.me.slots}
         self._replicas: dict[str, list[str]] = {}  # by primary
         for name, view in views.items():
@@ -201,8 +201,9 @@ class _Planner:
                 self._fail_over(primary, successors[primary])
             self._restart(primary)
 
-    def switch_back(self, goal: SwitchBack) -> None:
+    def switch_back(self) -> None:
         """Add the failovers to the nodes that persist best, and among those, that spread the primaries."""
+        goal = self._goal
         candidates = {}
         for primary, replicas in self._replicas.items():
             if primary not in self._owners or goal.nodes.isdisjoint((primary, *replicas)):
@@ -236,8 +237,9 @@ class _Planner:
 
     def _rank(self, replica: str) -> tuple[object, ...]:
         """Return a replica's rank as a successor. The lowest wins."""
-        by_settings = (replica in self._barred, self._priorities[replica], self._durability_ranks[replica])
-        return self._release(replica), by_settings, self._versions[replica]
+        # Persistence comes before priority, or the shard would have to switch back at the end.
+        by_settings = (replica in self._barred, self._durability_ranks[replica], self._priorities[replica])
+        return self._release(replica), replica in self._goal.unfit, by_settings, self._versions[replica]
 
     def _choose(
         self, candidates: Mapping[str, Sequence[str]], enough: Spread | None = None

@@ -5,12 +5,14 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator, Mapping, Sequence
 
-from clusterboot.base.command_lines import call_line
+from clusterboot.base.command_lines import SEE_CHANGE_A_SETTING, call_line
 from clusterboot.base.passwords import may_be_secret
 from clusterboot.base.wording import join_few
+from clusterboot.core.acceptance import Risk
 from clusterboot.core.application.acl_list import ANY_LOGIN
 from clusterboot.core.application.settings import show_value
 from clusterboot.core.application.users import (
+    LOCKOUT_COST,
     Lockout,
     locked_out,
     name_users,
@@ -100,13 +102,17 @@ def lost_users(before: Setup, after: Setup) -> dict[str, Lockout]:
     return locked_out(source=before.users, target=after.users)
 
 
-def lost_user_problem(node: str, user: str, fault: Lockout) -> Problem:
-    """Return the problem that stops the roll because a restart has locked out a user that clients need."""
+def lost_user_risk(node: str, user: str, fault: Lockout, *, replicates: bool) -> Risk:
+    """Return the risk that a restart has locked out a user in use. `replicates` means that nodes need it."""
+    logins = "replicas" if replicates else "clients"
     # `fault` is the verb of the sentence.
-    message = f"since its restart, {node} {fault} the user {user}, which clients are using."
-    hint = f"copy the user's line, and any of its roles, from '{_ACL_LIST}' into the config file or aclfile "
+    message = f"since its restart, {node} {fault} the user {user}, which {logins} are using."
+    hint = f"copy the user's line, and any roles, from '{_ACL_LIST}' into the config file or aclfile "
     hint += f"of every node, and restart {node} again"
-    return node_problem("user-lost", message, node, hint=hint)
+    problem = node_problem("user-lost", message, node, hint=hint)
+    if replicates:
+        return Risk(problem.with_remarks(SEE_CHANGE_A_SETTING))
+    return Risk(problem, LOCKOUT_COST, user)
 
 
 def _partial_losses(before: Setup, after: Setup) -> Iterator[str]:
@@ -123,7 +129,7 @@ def _partial_losses(before: Setup, after: Setup) -> Iterator[str]:
         if not old.enabled:
             continue
         lost_passwords = old.passwords - new.passwords
-        # A user that needed no password has lost none. One that needs none now stops the run (`fitness`).
+        # A user that needed no password has lost none. One that needs none now is `user-open`.
         if lost_passwords and ANY_LOGIN not in old.passwords | new.passwords:
             yield f"a password of the user {name}"
         rules_after = new.grants(signs)

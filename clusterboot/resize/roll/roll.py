@@ -10,7 +10,7 @@ A group is all nodes that get the same command: one node, or all nodes of a host
     wait         until the servers are new processes and have loaded their data, those without a volume have
                  rejoined, the cluster is Ready again, and the group's AOFs are complete
     compare      the nodes' users and settings with those from before their restart, and stop if a node is
-                 weakened (`safety/fitness`)
+                 weakened (`roll/weakened_nodes`)
     switch back  at the end, until the primaries persist their keys as well as at the start, and are as well
                  spread over zones and hosts
 
@@ -89,7 +89,7 @@ class _Run:
         self.request = request
         self._result = RollResult(request.topology, steps=(), left=(), nodes=(), dry_run=request.dry_run)
         self._start = now()
-        self._log = RestartLog(request.fleet, request.topology, request.report)
+        self._log = RestartLog(request.fleet, request.topology, request.report, request.acceptance)
         self._failovers = Failovers(request, self._log.warnings.add)
         self._selected = frozenset(request.nodes or request.topology.names)
         self._finished: frozenset[str] = frozenset()  # the selected nodes that are done
@@ -149,6 +149,7 @@ class _Run:
         If the first step restarts those nodes, that may repair them. They are then checked after that step.
         """
         restarted = last_restarted(views, self.request.all_groups, self._finished)
+        self.request.acceptance.unseen_restarts.update(self._finished, *restarted)
         problems = await self._log.weakened_earlier(restarted, views, self._skipped)
         first_to_restart = steps[0].nodes if steps and isinstance(steps[0], Restart) else ()
         if any(problem.node not in first_to_restart for problem in problems):
@@ -188,6 +189,7 @@ class _Run:
         """Plan from a new look and take the first step, until all nodes are done."""
         while self._finished != self._selected:
             views = await current_views(self.request)
+            await self._switching_back.check_next_successor(views, self._plan_with)
             steps = self._plan(views)
             check_next_steps(self.request, steps, views)
             self.request.before_step()
@@ -228,11 +230,11 @@ class _Run:
         )
         self._update(up_result)
         self._finished = self._finished.union(required)
+        self._switching_back.note_restart(step.nodes)
         views = await current_views(request)
         await self._log.check_losses(views)
         raise_problems(await self._log.weakened_earlier(self._to_recheck, views, self._skipped))
         self._to_recheck = ()
-        await self._log.mark_as_checked(step.nodes)
 
     async def move_slots_back(self) -> None:
         """Give the primaries that were emptied for their restart their slots again."""
@@ -270,7 +272,7 @@ class _Run:
 
     def result(self) -> RollResult:
         """Return what the run has done so far."""
-        warnings = _distinct([*self._log.warnings, *self._result.warnings])
+        warnings = _distinct([*self.request.acceptance.warnings, *self._log.warnings, *self._result.warnings])
         changes = tuple(self._log.changes)
         return self._result._replace(seconds=now() - self._start, changes=changes, warnings=warnings)
 

@@ -1,4 +1,4 @@
-"""Keeps track of which nodes should be the primaries at the end of a roll, and warns if some are not."""
+"""Keeps track of which nodes should be the primaries during and after a roll, and warns if some are not."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 
 from clusterboot.core.nodes.views import Views
 from clusterboot.core.observe.look import look_at
+from clusterboot.core.plan.steps import Failover
 from clusterboot.core.safety.fitness import Setup
 from clusterboot.errors import Problem
 from clusterboot.resize.roll.checks import unfit_successors
@@ -24,6 +25,8 @@ from clusterboot.wire.replies import parse_config
 # When a run stops early, it spends at most this many seconds on finding out which nodes are the primaries.
 _LAST_LOOK_SECONDS = 0.5
 
+_Plan = Callable[[Views, SwitchBack], Sequence[Step]]
+
 
 class SwitchingBack:
     """How one run leaves the primaries. `goal` is complete after `update`."""
@@ -40,8 +43,8 @@ class SwitchingBack:
         self._durability = Durability(levels={}, models=models)
         self.goal = switch_back_for(request.topology, views, request.affected, resumed=resumed)
 
-    async def update(self, views: Views, plan: Callable[[Views, SwitchBack], Sequence[Step]]) -> None:
-        """Read how the nodes persist, and rule out those that are unfit for the last failovers of `plan`.
+    async def update(self, views: Views, plan: _Plan) -> None:
+        """Read how the nodes persist, and find those that are unfit for the failovers of `plan`.
 
         A restart may change both. Raises NodeFailed.
         """
@@ -51,10 +54,30 @@ class SwitchingBack:
         }
         self._views = views
         self._durability = self._durability._replace(levels={name: setups[name].durability for name in views})
-        goal = self.goal._replace(ranks=self._durability.ranks(), unfit=frozenset())
-        while unfit := await unfit_successors(self._request, switch_back_steps(plan(views, goal)), views):
-            goal = goal._replace(unfit=goal.unfit | unfit)
-        self.goal = goal
+        self.goal = self.goal._replace(ranks=self._durability.ranks(), unfit=frozenset())
+
+        def avoidable_failovers() -> list[Failover]:
+            steps = plan(views, self.goal)
+            return [*_with_other_replicas(steps, views), *switch_back_steps(steps)]
+
+        await self._find_unfit(avoidable_failovers, views)
+
+    def note_restart(self, names: Collection[str]) -> None:
+        """Forget that these nodes were unfit, because their restart may have repaired them."""
+        self.goal = self.goal._replace(unfit=self.goal.unfit.difference(names))
+
+    async def check_next_successor(self, views: Views, plan: _Plan) -> None:
+        """If the next step of `plan` is a failover, find a successor that is fit now. Raises NodeFailed."""
+        await self._find_unfit(lambda: _with_other_replicas(plan(views, self.goal)[:1], views), views)
+
+    async def _find_unfit(self, planned: Callable[[], Iterable[Failover]], views: Views) -> None:
+        """Add to the goal's unfit nodes, until the `planned` failovers stay the same."""
+        while True:
+            steps = [step for step in planned() if step.node not in self.goal.unfit]
+            unfit = await unfit_successors(self._request, steps, views)
+            if not unfit:
+                return
+            self.goal = self.goal._replace(unfit=self.goal.unfit | unfit)
 
     def warnings_after(self, steps: Iterable[Step]) -> Iterable[Problem]:
         """Return the warning about the shards that the remaining `steps` cannot switch back."""
@@ -70,3 +93,9 @@ class SwitchingBack:
         views = self._views
         touched = [name for name in primaries if self.goal.nodes & views.shard_of(views[name])]
         return weaker_primary_warnings(touched, self._durability, views, is_finished=is_finished)
+
+
+def _with_other_replicas(steps: Iterable[Step], views: Views) -> list[Failover]:
+    """Return the failovers in shards that have another replica to choose."""
+    failovers = (step for step in steps if isinstance(step, Failover))
+    return [step for step in failovers if views.shard_of(views[step.node]) - {step.node, step.peer}]

@@ -98,6 +98,7 @@ async def run_up(
         lock=request.lock,
         served=ALL_SLOTS,  # the first look refuses a cluster that does not serve all slots
         needs_permissions=rebalance and not request.dry_run,
+        acceptance=request.acceptance,
     )
     hooks = Rebalance if rebalance else UpHooks
     if dry_run:

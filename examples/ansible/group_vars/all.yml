@@ -1,5 +1,4 @@
-# Changing one of these settings restarts the servers, one at a time. Before you turn off the AOF, or lower
-# maxmemory below the data, make that change with 'clusterboot call topology.yaml -- CONFIG SET ...'.
+# Changing one of these settings restarts the servers, one at a time.
 redis_maxmemory: 1gb
 redis_appendonly: true
 redis_node_timeout_ms: 15000
@@ -11,6 +10,9 @@ redis_package: redis-server
 redis_user: redis
 
 redis_replicas: 1  # per primary
+
+# The codes for clusterboot's --accept, such as weaker-after-restart to turn off the AOF. Set it for one run, with -e.
+redis_accept: []
 
 # The rest is fixed once the cluster exists.
 redis_host: "{{ ansible_host }}"  # the IP address at which clients and other nodes reach the server

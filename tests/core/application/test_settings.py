@@ -9,6 +9,7 @@ import pytest
 
 from clusterboot.core.application.settings import Layout, setting_warnings
 from clusterboot.core.application.shared_files import shared_file_warnings
+from clusterboot.core.diagnosis.health import faults_for_monitors
 from clusterboot.core.goal.examine import examine
 from clusterboot.core.nodes import borrowed
 from clusterboot.core.nodes.masterauth import primary_by_replica
@@ -51,6 +52,23 @@ def test_a_replica_needs_the_memory_of_its_primary():
     [problem] = compare(a={"maxmemory": "100"}, d={"maxmemory": "200"})
     effect = "so a failover changes how much their shard can hold."
     assert (problem.message, problem.commands) == (f"d has maxmemory 200, unlike a (100), {effect}", ())
+
+
+@pytest.mark.parametrize(
+    ("limit", "policy", "is_fault"),
+    [
+        ("97", "allkeys-lru", False),
+        ("90", "allkeys-lru", True),
+        ("97", "noeviction", True),
+        ("0", "allkeys-lru", True),
+    ],
+)
+def test_a_cache_does_not_mind_a_slightly_smaller_replica(limit, policy, is_fault):
+    views = configured(
+        six(), "info", abcdef={"maxmemory_policy": policy, "maxmemory": "100"}, d={"maxmemory": limit}
+    )
+    [problem] = setting_warnings(views, Layout(set("abc"), primary_by_replica(views), leaving=frozenset()))
+    assert bool(faults_for_monitors([problem])) == is_fault
 
 
 def test_new_nodes_are_the_odd_ones_even_if_they_are_many_and_the_old_ones_retire():

@@ -6,6 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from clusterboot.core.acceptance import Acceptance
 from clusterboot.core.application.acl_list import parse_users
 from clusterboot.core.application.users import active_users, user_warnings
 from clusterboot.core.plan.steps import Failover, MoveSlots
@@ -107,8 +108,10 @@ def fleet(user_on_others, *clients):
 )
 async def test_a_handover_that_locks_clients_out_is_refused(step, line):
     for acted, error in ((False, Refused), (True, NodeFailed)):
-        with pytest.raises(error, match="the user app, which clients are using on a, so it cannot take over"):
-            await check_users(fleet(line, "", "", WRITING), SIX, six(), [step], list, acted=acted)
+        with pytest.raises(error, match="the user app, which clients are using on a"):
+            await check_users(
+                fleet(line, "", "", WRITING), SIX, six(), [step], list, Acceptance(), acted=acted
+            )
 
 
 @pytest.mark.parametrize(
@@ -123,19 +126,32 @@ async def test_a_handover_that_locks_clients_out_is_refused(step, line):
 )
 async def test_other_handovers_go_ahead(top, line, clients, notes):
     warnings = []
-    await check_users(fleet(line, clients), top, six(), [MOVE], warnings.extend, acted=False)
+    await check_users(fleet(line, clients), top, six(), [MOVE], warnings.extend, Acceptance(), acted=False)
     assert [problem.code for problem in warnings] == notes
 
 
 async def test_a_new_primary_needs_the_user_that_its_replicas_log_in_as():
     views = configured(six(), a={"masteruser": "app"})
-    await check_users(fleet("user other"), SIX, views, [MOVE], list, acted=False)
-    with pytest.raises(Refused):
-        await check_users(fleet("user other"), SIX, views, [Failover("d", "a")], list, acted=False)
+    await check_users(fleet("user other"), SIX, views, [MOVE], list, Acceptance(), acted=False)
+    acceptance = Acceptance(frozenset(["user-missing"]))
+    with pytest.raises(Refused, match="the user app, which replicas are using on a"):
+        await check_users(
+            fleet("user other"), SIX, views, [Failover("d", "a")], list, acceptance, acted=False
+        )
+
+
+@pytest.mark.parametrize("step", [MOVE, Failover("d", "a")])
+async def test_locking_clients_out_can_be_accepted(step):
+    acceptance = Acceptance(frozenset(["user-missing"]))
+    await check_users(fleet("user other", WRITING), SIX, six(), [step], list, acceptance, acted=False)
+    assert [problem.advice for problem in acceptance.warnings] == [
+        "you have accepted that those clients are locked out"
+    ]
 
 
 async def test_a_run_with_take_over_is_refused_only_to_spread_the_primaries():
-    run = SimpleNamespace(fleet=fleet("user other", WRITING, WRITING), topology=SIX, warn=list)
+    run = SimpleNamespace(fleet=fleet("user other", *[WRITING] * 3), topology=SIX, warn=list)
+    run.acceptance = Acceptance()
     run.request, run.actor = SimpleNamespace(take_over=("c",)), SimpleNamespace(done=[])
     await check_new_owners(run, [MOVE], six())
     with pytest.raises(Refused):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from dataclasses import replace
 
 import pytest
 
@@ -41,6 +42,24 @@ def running(server):
 def test_only_affected_versions_with_affected_data_are_at_risk(source, target, databases, used, harm):
     risk = atomic_move_risk(running(source), running(target), used.split(), several_databases=databases > 1)
     assert (harm in risk, bool(risk)) == (True, bool(harm))
+
+
+@pytest.mark.parametrize(
+    ("server", "policy", "maxmemory", "is_at_risk"),
+    [
+        ("valkey 9.0.3", "allkeys-lru", "100", True),
+        ("valkey 9.1.2", "volatile-ttl", "100", True),
+        ("valkey 9.1.2", "allkeys-lru", "0", False),
+        ("valkey 9.1.2", "noeviction", "100", False),
+        ("valkey 9.2.2", "allkeys-lru", "100", False),
+        ("redis 8.6.2", "allkeys-lru", "100", False),
+    ],
+)
+def test_a_target_that_may_evict_keys_is_at_risk_on_valkey(server, policy, maxmemory, is_at_risk):
+    source = running(server)
+    target = replace(source, info={**source.info, "maxmemory_policy": policy, "maxmemory": maxmemory})
+    assert ("evicted keys" in atomic_move_risk(source, target, [], several_databases=False)) == is_at_risk
+    assert atomic_move_risk(target, source, [], several_databases=False) == ""
 
 
 def test_versions_store_long_elements_in_one_of_two_ways():

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from clusterboot.core.acceptance import Acceptance
 from clusterboot.core.application.replication_logins import CERTIFICATE_LOGIN
 from clusterboot.core.nodes.parsing import parse_info
 from clusterboot.core.observe.fit_nodes import unfit_node_problems
@@ -35,7 +36,9 @@ def scripted(replies):
 
 def codes(fleet):
     views = World(Server("a"), Server("b")).views()
-    run = play(lambda tell: unfit_node_problems(fleet, PAIR, views, [Replicate("b", "a")], acted=False))
+    run = play(
+        lambda tell: unfit_node_problems(fleet, PAIR, views, [Replicate("b", "a")], Acceptance(), acted=False)
+    )
     return [problem.code for problem in run.ended]
 
 
@@ -99,10 +102,12 @@ def replica_problems(replica, primary=()):
     usual |= {"master_link_status": "up", "master_repl_offset": 90_000, "slave_repl_offset": 90_000}
     infos = {"a": usual | {"db0": "keys=1000", **dict(primary)}, "b": usual | {"db0": "keys=900", **replica}}
     texts = {name: "".join(f"{key}:{info[key]}\r\n" for key in info) for name, info in infos.items()}
-    world = World(*(Server(name, info=parse_info(text)[0]) for name, text in texts.items()))
+    world = World(*(Server(name, keys=1000, info=parse_info(text)[0]) for name, text in texts.items()))
     fleet = scripted({name: {"INFO": text} for name, text in texts.items()})
     steps = [Failover("b", "a")]
-    return play(lambda tell: unfit_node_problems(fleet, PAIR, world.views(), steps, acted=False)).ended
+    return play(
+        lambda tell: unfit_node_problems(fleet, PAIR, world.views(), steps, Acceptance(), acted=False)
+    ).ended
 
 
 @pytest.mark.parametrize("replica", [{}, {"maxmemory": 40}], ids=["its limit was raised", "it is still low"])
@@ -110,7 +115,7 @@ def test_a_replica_that_lacks_keys_needs_a_full_sync(replica):
     [problem] = replica_problems(replica)
     assert (problem.code, problem.message) == (
         "too-little-memory",
-        "b lacks at least 100 keys of a, probably because it has evicted keys, so it cannot take over.",
+        "b lacks at least 100 keys of a, probably because it has evicted keys.",
     )
     assert problem.hint.startswith("set 'maxmemory 100' in its config file. For a full sync, stop it, delete")
 

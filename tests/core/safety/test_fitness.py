@@ -8,7 +8,7 @@ import pytest
 
 from clusterboot.core.application.acl_list import parse_users
 from clusterboot.core.plan.steps import Detach, Failover, MoveSlots, Replicate
-from clusterboot.core.safety.fitness import Setup, Transfer, transfer_refusals, transfers, weakened_problems
+from clusterboot.core.safety.fitness import Setup, Transfer, transfer_risks, transfers
 from clusterboot.topology import Auth
 from tests.core.application.clusters import SIX, messages, six
 from tests.models.world import node, slots, topology
@@ -17,20 +17,26 @@ OPEN, CLOSED, OFF = (f"user default {login} ~* +@all" for login in ("on nopass",
 PING_ONLY = "user default on nopass ~* -@all +ping"
 MB = 2**20
 MOVE = MoveSlots("a", "b", slots("0"))
-AOF = {"appendonly": "yes", "save": ""}
-RDB = {"appendonly": "no", "save": "900 1"}
-NEITHER = {"appendonly": "no", "save": ""}
 
 
-def setup(name, *users, used=50, limit=0, aof="0", **fields):
+def setup(name, *users, used=50, limit=0, aof="0", policy="noeviction", expires=0, **fields):
+    """A node with 10,000 keys. `used` and `limit` are in MB."""
     view = six()[name]
     info = {**view.info, "used_memory": str(used * MB), "maxmemory": str(limit * MB), "aof_enabled": aof}
-    return Setup(replace(view, info=info), {}, parse_users(users))._replace(**fields)
+    info |= {"maxmemory_policy": policy, "db0": f"keys=10000,expires={expires}"}
+    return Setup(replace(view, info=info, databases={0: 10_000}), {}, parse_users(users))._replace(**fields)
 
 
-def refusals(source, target, top=SIX, *, is_failover=False):
-    planned = [Transfer("a", "d", is_failover)]
-    return transfer_refusals(planned, {"a": source, "d": target}, top)
+def with_config(node, **config):
+    return node._replace(view=replace(node.view, config=config))
+
+
+def risks(source, target, top=SIX, *, is_failover=False):
+    return transfer_risks([Transfer("a", "d", is_failover)], {"a": source, "d": target}, top)
+
+
+def refusals(*nodes, **options):
+    return [risk.problem for risk in risks(*nodes, **options)]
 
 
 @pytest.mark.parametrize(
@@ -128,53 +134,51 @@ def test_only_a_login_without_a_password_in_the_topology_declares_a_node_open(lo
 def test_a_successor_needs_room_for_the_data_or_as_much_as_its_primary(primary_limit, limit, is_refused):
     primary, replica = setup("a", limit=primary_limit), setup("d", used=1, limit=limit)
     text = "d has a maxmemory of 40 MB for 50 MB of data, "
-    text += "so as a primary it would evict keys or reject writes."
+    text += "so as a primary it would reject writes."
     assert messages(refusals(primary, replica, is_failover=True)) == [text] * is_refused
     assert refusals(primary, replica) == []
 
 
-def weakened(before, after):
-    return weakened_problems(after, [before], setup("a", limit=100).view, SIX)
+@pytest.mark.parametrize(
+    ("policy", "expires", "cost"),
+    [
+        ("allkeys-lru", 0, "about 2,000 keys would be evicted"),
+        ("volatile-lru", 5000, "about 2,000 keys would be evicted"),
+        ("volatile-lru", 1500, ""),  # the other keys alone need more
+        ("noeviction", 10_000, ""),
+    ],
+)
+def test_too_little_memory_can_be_accepted_only_if_the_node_can_evict_enough(policy, expires, cost):
+    primary = setup("a", limit=100, expires=expires)
+    [risk] = risks(primary, setup("d", limit=40, policy=policy), is_failover=True)
+    assert risk.cost == cost
+    assert risk.problem.message.endswith("evict keys." if cost else "reject writes.")
 
 
 @pytest.mark.parametrize(
-    ("before", "after", "loss", "repair", "accept"),
+    ("limit", "policy", "is_refused"),
     [
-        (AOF, RDB, "AOF (appendonly)", "appendonly yes", ["appendonly no"]),
-        (
-            {**RDB, "appendonly": "yes"},
-            NEITHER,
-            "AOF (appendonly)",
-            "appendonly yes",
-            ["appendonly no", 'save ""'],
-        ),
-        (RDB, NEITHER, "save points (save)", 'save "900 1"', ['save ""']),
+        (99, "allkeys-lru", False),
+        (95, "allkeys-lfu", False),
+        (94, "allkeys-lru", True),
+        (99, "noeviction", True),
     ],
 )
-def test_a_restart_must_not_drop_persistence(before, after, loss, repair, accept):
-    [problem] = weakened(setup("d", settings=before), setup("d", settings=after))
-    assert problem.message == f"since its restart, d has no {loss}."
-    on_all_nodes = " && ".join(f"clusterboot call TOPOLOGY -- CONFIG SET {value}" for value in accept)
-    assert problem.hint == (
-        f"run 'clusterboot call TOPOLOGY --node d -- CONFIG SET {repair}', and only then add that to the "
-        f"config files. If the change is intended, run '{on_all_nodes}' instead"
-    )
-    assert problem.commands == ()
-    assert weakened(setup("d", settings=after), setup("d", settings=before)) == []
+@pytest.mark.parametrize("used", [100, 101])
+def test_a_full_cache_may_fail_over_to_a_slightly_smaller_one(used, limit, policy, is_refused):
+    replica = setup("d", limit=limit, policy=policy)
+    cache = setup("a", used=used, limit=100, policy="allkeys-lru")
+    assert bool(risks(cache, replica, is_failover=True)) == is_refused
+    assert risks(setup("a", used=used, limit=100), replica, is_failover=True), "that one has evicted no key"
 
 
-def test_without_config_only_a_lost_aof_is_known():
-    assert weakened(setup("d", aof="1"), setup("d", aof="0"))
-    assert not weakened(setup("d", settings=RDB), setup("d"))
-
-
-def test_a_restart_must_not_open_a_user():
-    [problem] = weakened(setup("d", CLOSED), setup("d", OPEN))
-    assert problem.message == "since its restart, d lets anybody get at keys as the user default."
-    assert "SETUSER" not in problem.hint, "it would open the rules that the other nodes still have"
-
-
-def test_a_replica_that_was_always_small_is_not_weakened():
-    assert weakened(setup("d", limit=100), setup("d", limit=40))
-    assert not weakened(setup("d", limit=40), setup("d", limit=40))
-    assert not weakened(setup("d", limit=100), setup("d", limit=60))
+@pytest.mark.parametrize(
+    ("masterauth", "masteruser", "is_failover", "can_be_accepted"),
+    [("set", "", True, False), ("set", "ops", True, True), ("", "", True, True), ("set", "", False, True)],
+)
+def test_an_open_default_user_would_reject_the_password_of_the_former_primary(
+    masterauth, masteruser, is_failover, can_be_accepted
+):
+    source = with_config(setup("a", CLOSED), masterauth=masterauth, masteruser=masteruser)
+    [risk] = risks(source, setup("d", OPEN), is_failover=is_failover)
+    assert bool(risk.cost) == can_be_accepted

@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 from clusterboot.base.slots import Slots
+from clusterboot.core.acceptance import Acceptance
 from clusterboot.core.nodes.parsing import parse_nodes
 from clusterboot.core.nodes.views import View
 from clusterboot.core.observe.running_jobs import Job
@@ -37,7 +38,7 @@ def start(monkeypatch: pytest.MonkeyPatch, *replies: Reply) -> list[Reply]:
     monkeypatch.setattr(JobWindow, "_read_jobs", jobs)
     fleet: Any = Fleet(*replies)
     source, target = (View(name, "", parse_nodes(_NODE.format(name * 40))) for name in "ab")
-    virtual_clock.run(JobWindow(fleet, source, target, Slots.parse("0-9")).start())
+    virtual_clock.run(JobWindow(fleet, source, target, Slots.parse("0-9"), Acceptance()).start())
     return fleet.replies
 
 

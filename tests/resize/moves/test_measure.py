@@ -8,9 +8,10 @@ from dataclasses import replace
 
 import pytest
 
+from clusterboot.core.nodes.views import View
 from clusterboot.core.plan.steps import MoveSlots
 from clusterboot.errors import ClusterbootError
-from clusterboot.resize.moves.measure import _copy_reason, measure_moves
+from clusterboot.resize.moves.measure import _copy_reason, job_login_problem, measure_moves
 from clusterboot.wire.replies import Command, Rejected, Reply
 from tests.models.world import Server, World, slots
 
@@ -96,3 +97,27 @@ def test_versions_permissions_and_databases_are_named_at_once() -> None:
     assert [problem.code for problem in problems] == codes
     assert problems[2].message.startswith("b has keys in database 3, which c does not have")
     assert str(problems[2].server_steps).startswith("set cluster-databases to 16 in the config file of c,")
+
+
+@pytest.mark.parametrize(
+    ("config", "certificate_login", "user"),
+    [
+        ({"masteruser": "ops", "masterauth": "set"}, "CN", "ops"),
+        ({"masteruser": "", "masterauth": "set"}, "off", "default"),
+        ({"masteruser": "ops", "masterauth": ""}, "off", "default"),
+        ({"masteruser": "", "masterauth": ""}, "CN", None),
+        ({}, "off", None),  # it rejects CONFIG
+    ],
+)
+async def test_only_a_user_that_the_source_is_known_to_log_in_as_needs_permissions(
+    config, certificate_login, user
+):
+    class Target:
+        async def ask(self, name, *commands):
+            if commands[0][0] == "CONFIG":
+                return [["tls-auth-clients-user", certificate_login]]
+            return ["has no permissions"] * len(commands)
+
+    source = View("a", "", (), {"valkey_version": "9.1.0"}, config=config)
+    problem = await job_login_problem(Target(), source, View("b", "", ()))
+    assert (problem and problem.extra_lines[0].split()[2]) == user

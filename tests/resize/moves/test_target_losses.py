@@ -5,11 +5,12 @@ from __future__ import annotations
 import pytest
 
 from clusterboot.base.slots import Slots
+from clusterboot.core.acceptance import Acceptance
 from clusterboot.core.nodes.views import View
 from clusterboot.resize.moves.target_losses import TargetLosses
 
 
-def arrival(*counts: str, evicted: int = 0) -> TargetLosses:
+def arrival(*counts, source_used=50, policy="allkeys-lru", accept=()) -> TargetLosses:
     """An arrival after these replies to INFO, whose values are in the order of the names below."""
     names = (
         "unexpected_error_replies",
@@ -18,8 +19,10 @@ def arrival(*counts: str, evicted: int = 0) -> TargetLosses:
         "mem_not_counted_for_evict",
         "maxmemory",
     )
-    source, target = View("a", "", (), {"evicted_keys": f"{evicted}"}), View("b", "", ())
-    counted = TargetLosses(source, target, Slots.parse("0-9"))
+    cache = {"used_memory": f"{source_used}", "maxmemory": "100", "maxmemory_policy": "allkeys-lru"}
+    source = View("a", "", (), {**cache, "evicted_keys": "7"}, databases={0: 10})
+    target = View("b", "", (), {"maxmemory_policy": policy})
+    counted = TargetLosses(source, target, Slots.parse("0-9"), Acceptance(frozenset(accept)))
     for values in counts:
         fields = zip(names, values.split(), strict=False)
         counted.update("".join(f"{name}:{value}\r\n" for name, value in fields))
@@ -60,10 +63,9 @@ def test_refused_commands_are_counted_after_the_first_reply(counts: tuple[str, .
         (("0 4 90 0 0", "0 4 900 0 0"), ""),
     ],
 )
-def test_a_full_target_is_an_error_unless_the_source_evicts_keys_too(
-    counts: tuple[str, ...], message: str
-) -> None:
-    problem = arrival(*counts).memory_problem
-    assert (problem.message if problem else "").startswith(message)
-    assert bool(problem) == bool(message)
-    assert arrival(*counts, evicted=1).memory_problem is None
+def test_a_full_target_is_an_error_unless_evictions_are_expected(counts, message):
+    problems = arrival(*counts).memory_problems()
+    assert [problem.message[: len(message)] for problem in problems] == [message] * bool(message)
+    for expected in ({"source_used": 99}, {"accept": ["too-little-memory"]}):
+        assert arrival(*counts, **expected).memory_problems() == []
+        assert len(arrival(*counts, **expected, policy="noeviction").memory_problems()) == len(problems)

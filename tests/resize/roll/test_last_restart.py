@@ -7,12 +7,14 @@ from types import SimpleNamespace
 
 import pytest
 
+from clusterboot.core.acceptance import Acceptance
 from clusterboot.core.nodes.views import Views
 from clusterboot.resize.roll.last_restart import last_restarted
 from clusterboot.resize.roll.restart_log import RestartLog
-from tests.core.application.clusters import SHARDS, SIX, six
+from tests.core.application.clusters import SHARDS, SIX, configured, six
 
 ONE_SHARD = "a:0-16383 b>a c>a d>a e>a f>a"
+EXTRA_REPLICA = "a:0-8191 b:8192-16383 c>a d>a e>b f>a"
 SINGLES, THREE_HOSTS, TWO_HOSTS = "a b c d e f", "ae bf cd", "abc def"
 
 
@@ -26,15 +28,18 @@ def after_restarts(restarted, roles=SHARDS, pause=5):
     return Views(views)
 
 
-async def blamed(restarted, without_aof, groups=SINGLES, roles=SHARDS, *, resumed=True, pause=5):
+async def blamed(
+    restarted, without_aof, groups=SINGLES, roles=SHARDS, *, resumed=True, pause=5, small="", opened=""
+):
     async def ask(name, command):
         if command == ("ACL", "LIST"):
-            return [["user default on nopass"]]
+            return [[f"user default on {'nopass' if name in opened else '#a1'} ~* +@all"]]
         return [["appendonly", "no" if name in without_aof else "yes", "save", ""]]
 
     views = after_restarts(restarted, roles, pause)
+    views = configured(views, "info", abcdef={"used_memory": "50"}, **{small: {"maxmemory": "40"}})
     suspects = last_restarted(views, map(tuple, groups.split()), finished=())
-    log = RestartLog(SimpleNamespace(ask=ask), SIX, lambda event: None)
+    log = RestartLog(SimpleNamespace(ask=ask), SIX, lambda event: None, Acceptance())
     problems = await log.weakened_earlier(suspects, views, skipped=restarted if resumed else ())
     return "".join(problem.node for problem in problems)
 
@@ -79,6 +84,22 @@ async def test_restarts_within_a_second_may_have_happened_in_any_order(pause):
 async def test_without_another_shard_only_a_resumed_run_assumes_a_loss(restarted, groups, roles):
     assert await blamed(restarted, restarted, groups, roles) == restarted
     assert await blamed(restarted, restarted, groups, roles, resumed=False) == ""
+
+
+@pytest.mark.parametrize("lacks", ["without_aof", "small"])
+@pytest.mark.parametrize(("lacking", "expected"), [("d", ""), ("cd", ""), ("cdf", "d"), ("cdef", "")])
+async def test_an_extra_replica_may_differ_while_its_shard_is_as_good_as_the_others(lacks, lacking, expected):
+    assert await blamed("d", **{"without_aof": "", lacks: lacking}, roles=EXTRA_REPLICA) == expected
+
+
+@pytest.mark.parametrize("roles", [SHARDS, EXTRA_REPLICA, ONE_SHARD])
+async def test_a_lost_password_is_suspected_in_any_shard(roles):
+    assert await blamed("d", "", roles=roles, opened="d") == "d"
+
+
+@pytest.mark.parametrize("roles", [SHARDS, ONE_SHARD])
+async def test_a_smaller_maxmemory_is_suspected_too(roles):
+    assert await blamed("d", "", roles=roles, small="d") == "d"
 
 
 def test_a_node_that_has_rejoined_with_a_new_id_counts_if_it_is_known_to_be_done():

@@ -7,15 +7,17 @@ from types import SimpleNamespace
 
 import pytest
 
+from clusterboot.core.acceptance import Acceptance
 from clusterboot.core.application.acl_list import parse_users
 from clusterboot.core.goal.adopt import adopt_cluster
 from clusterboot.core.nodes import borrowed
-from clusterboot.core.plan.steps import Failover
+from clusterboot.core.plan.steps import Failover, Restart
 from clusterboot.core.safety.fitness import Setup
 from clusterboot.errors import NodeFailed
 from clusterboot.events import Note
+from clusterboot.resize.roll.refusals import restart_refusals
 from clusterboot.resize.roll.restart_log import RestartLog
-from clusterboot.resize.roll.restart_order import barred_warnings, plan_restarts
+from clusterboot.resize.roll.restart_order import SwitchBack, barred_warnings, plan_restarts
 from clusterboot.resize.roll.restarts import describe_changes, loss_warnings
 from tests.core.application.clusters import SIX, configured, messages, six
 from tests.models.scripted import DEFAULT_SETTINGS
@@ -54,17 +56,18 @@ def test_a_lost_password_or_rule_gets_a_warning(now, losses):
     assert [text.partition(" when")[0] for text in messages(warnings.values())] == losses
 
 
-async def restart_replicas(in_use_on, report=lambda event: None):
+async def restart_replicas(in_use_on, report=lambda event: None, acceptance=None, replica_user="default"):
     restarted = set()
 
     async def ask(name, *commands):
         if commands == (("CLIENT", "LIST"),):
-            return ["cmd=get user=app" if name in {*in_use_on} - restarted else ""]
+            client = "cmd=get user=app" if name in {*in_use_on} - restarted else ""
+            return [f"flags=S cmd=replconf user={replica_user}\n{client}"]
         if commands == (("ACL", "LIST"),):
             return [["user default on nopass", *(() if name in restarted else ["user app on #a1"])]]
         return [["appendfsync", "no" if name in restarted else "always"]]
 
-    log, views = RestartLog(SimpleNamespace(ask=ask), SIX, report), six()
+    log, views = RestartLog(SimpleNamespace(ask=ask), SIX, report, acceptance or Acceptance()), six()
     for name in "de":
         setup = await log.before(views[name])
         restarted.add(name)
@@ -77,6 +80,15 @@ async def restart_replicas(in_use_on, report=lambda event: None):
 async def test_losing_a_user_that_is_in_use_anywhere_stops_the_roll(in_use_on):
     with pytest.raises(NodeFailed, match="since its restart, d lacks the user app, which clients are using"):
         await restart_replicas(in_use_on)
+
+
+async def test_a_lost_user_can_be_accepted_unless_replicas_log_in_as_it():
+    acceptance = Acceptance(frozenset(["user-lost"]))
+    await restart_replicas("a", acceptance=acceptance)
+    assert ([problem.node for problem in acceptance.warnings], acceptance.lost_users) == (["d", "e"], {"app"})
+    with pytest.raises(NodeFailed, match="the user app, which replicas are using") as error:
+        await restart_replicas("a", acceptance=acceptance, replica_user="app")
+    assert "'Change a setting'" in error.value.problems[0].advice
 
 
 async def test_equal_changes_are_listed_once():
@@ -120,3 +132,19 @@ def test_a_rebalance_promotes_the_replica_that_is_not_barred(change, eligible):
     top = SIX._replace(barred=frozenset("cdef") - {eligible}, **change)
     steps = chain(*adopt_cluster(top, six(TWO_SHARDS), rebalance=True).stages)
     assert [step.node for step in steps if step.kind in ("failover", "detach")] == [eligible]
+
+
+def test_a_successor_that_persists_spares_the_shard_a_switch_back():
+    views = configured(
+        six(TWO_SHARDS), c={"cluster-replica-priority": "1"}, d={"cluster-replica-priority": "2"}
+    )
+    assert plan_restarts(SIX, views, "bcdef") == (Failover("c", "a"), Restart("a"))
+    goal = SwitchBack(frozenset("a"), ranks={"c": 2})
+    assert plan_restarts(SIX, views, "bcdef", switch_back=goal) == (Failover("d", "a"), Restart("a"))
+
+
+def test_a_replica_that_still_follows_the_former_primary_counts_for_its_shard():
+    views = six("a:0-8191 b:8192-16383 c>a d>c e>b f>b")
+    needed = dict.fromkeys("acd", 1)
+    assert list(restart_refusals([Restart("c")], views, needed)) == []
+    assert list(restart_refusals([Restart("c")], views, dict.fromkeys("acd", 2)))

@@ -6,6 +6,8 @@ from unittest.mock import AsyncMock
 
 import pytest
 
+from clusterboot.core.acceptance import Acceptance
+from clusterboot.core.plan.steps import Failover
 from clusterboot.core.results import RollResult
 from clusterboot.resize.roll import failovers, restart_group
 from clusterboot.resize.roll.durability import Durability
@@ -59,6 +61,9 @@ class Shards(Fleet):
         new = self.nodes[name]
         old = self.nodes[new.primary]
         new.slots, new.primary, old.slots, old.primary = old.slots, None, set(), name
+        for node in self.nodes.values():
+            if node.primary and self.nodes[node.primary] is old:
+                node.primary = name
 
     @property
     def primaries(self):
@@ -103,8 +108,40 @@ def finishes(run):
 
 def test_a_roll_stops_at_the_first_node_that_has_lost_its_password(shards):
     shards.on_restart = lambda name: shards.users.update({name: OPEN})
-    assert shards.roll().codes == ["weaker-after-restart"]
+    assert shards.roll().codes == ["user-open"]
     assert (shards.restarted, shards.primaries) == (["c"], "ab")
+
+
+def accepting(*codes):
+    return {"acceptance": Acceptance(frozenset(codes))}
+
+
+def test_each_loss_has_to_be_accepted_on_its_own(shards):
+    def weaken(name):
+        shards.users[name] = OPEN
+        shards.with_aof.discard(name)
+
+    shards.with_aof = set("abcd")
+    shards.on_restart = weaken
+    assert shards.roll(**accepting("weaker-after-restart")).codes == ["user-open"]
+    assert shards.roll(since=9000, **accepting("user-open")).codes == ["weaker-after-restart"]
+    for dry_run in (True, False):
+        run = finishes(
+            shards.roll(since=9000, dry_run=dry_run, **accepting("user-open", "weaker-after-restart"))
+        )
+        assert {"user-open", "weaker-after-restart"} <= {problem.code for problem in run.ended.warnings}
+    assert sorted(shards.restarted) == list("abcd")
+
+
+@pytest.mark.parametrize("is_repaired", [False, True], ids=["unfit from the start", "until its restart"])
+def test_the_replica_that_fits_takes_over(shards, is_repaired):
+    shards.nodes["d"].primary = "a"
+    shards.users["c"] = OPEN
+    assert finishes(shards.roll(nodes=("a",), dry_run=True)).ended.steps[0] == Failover("d", "a")
+    if is_repaired:
+        shards.on_restart = lambda name: shards.users.update({name: CLOSED})
+    finishes(shards.roll(nodes=("a", "c")))
+    assert shards.primaries == ("bc" if is_repaired else "bd")
 
 
 @pytest.mark.parametrize(

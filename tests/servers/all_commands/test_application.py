@@ -127,6 +127,26 @@ def test_roll_stops_at_the_first_node_that_loses_the_user(scene):
     scene.assert_solved()
 
 
+@pytest.mark.about("clusterboot")
+@pytest.mark.parametrize("resumed", [True, False])
+def test_accepting_a_lost_user_finishes_the_roll(scene, resumed):
+    scene.start(2)
+    scene.edit(replicas=1)
+    run("up", FILE)
+    scene.write()
+    scene.on_all(scene.nodes.ok, "ACL", "SETUSER", *APP)
+    log_in(scene)
+    scene.nodes.until(lambda: int(scene.nodes.info(0, "server")["uptime_in_seconds"]) > 3, "it is older")
+    unit = Unit(scene.nodes)
+    words = ["roll", FILE, *JSON, *unit.command]
+    with unit.working():
+        if resumed:
+            words = shlex.split(problems(run(*words, exit=5))[0]["hint"].splitlines()[-1])[1:]
+        outcome = run("roll", "--accept", "user-lost", *words[1:])
+    assert {problem["code"] for problem in problems(outcome, "warnings")} & {"user-lost", "user-missing"}
+    assert unit.restarted == scene.names[::-1]
+
+
 @pytest.mark.about("growing")
 def test_the_only_replica_is_promoted_although_barred_and_can_hand_back(scene):
     scene.options[1] = ["--cluster-replica-no-failover", "yes"]

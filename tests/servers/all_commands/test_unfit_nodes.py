@@ -7,6 +7,7 @@ import shlex
 
 import pytest
 
+import clusterboot
 from tests.harness.resp import Connection, Error
 from tests.harness.servers import AOF
 from tests.servers.disks import QUICK
@@ -116,17 +117,66 @@ def test_a_replica_with_too_little_memory_takes_over_only_from_a_lost_primary(st
     assert nodes.ok(0, "ROLE")[0] == "master"
 
 
-def test_roll_stops_at_a_smaller_maxmemory_and_shrinks_a_cache_once_all_nodes_have_it(start, server_kind):
-    nodes, file = full_shard(start, server_kind, ["--maxmemory", "12mb"])
+def accepting(problem):
+    """Return the options that a hint names for resuming a roll regardless."""
+    return [*re.search(r"'(--accept \S+)'", problem["hint"])[1].split(), "--since", since_of(problem)]
+
+
+@pytest.mark.parametrize("ignores_maxmemory", ["yes", "no"])
+def test_roll_stops_at_a_smaller_maxmemory_until_that_is_accepted(start, server_kind, ignores_maxmemory):
+    options = ["--maxmemory", "12mb", "--replica-ignore-maxmemory", ignores_maxmemory]
+    nodes, file = full_shard(start, server_kind, options)
     unit = Unit(nodes)
     stopped = roll(unit, file, exit=5)
-    assert (stopped.named(), nodes.ok(0, "DBSIZE")) == ([("weaker-after-restart", "n1", None)], 200)
+    assert (stopped.named(), nodes.ok(0, "DBSIZE")) == ([("too-little-memory", "n1", None)], 200)
     [problem] = problems(stopped)
-    assert roll(unit, file, "--since", since_of(problem), exit=3).codes() == ["weaker-after-restart"]
-    follow(problem["hint"], "is intended, run '(.*?)' instead")
-    roll(unit, file, "--since", since_of(problem))
+    resume = ["--since", since_of(problem)]
+    for flags in (resume, [*resume, "--accept", "weaker-after-restart"]):
+        assert roll(unit, file, *flags, exit=3).codes() == ["too-little-memory"]
+    for dry_run in (["--dry-run"], []):
+        assert problems(roll(unit, file, *accepting(problem), *dry_run), "warnings", "too-little-memory")
     assert sorted(unit.restarted) == sorted(nodes.addresses)
     assert 0 < nodes.ok(1, "DBSIZE") < 200
+
+
+def test_too_little_memory_cannot_be_accepted_for_a_node_that_cannot_evict(start, server_kind):
+    nodes, file = full_shard(start, server_kind, ["--maxmemory", "12mb", "--maxmemory-policy", "noeviction"])
+    [problem] = problems(roll(Unit(nodes), file, "--accept", "too-little-memory", exit=5))
+    assert problem["message"].endswith("so as a primary it would reject writes.")
+    assert "accept" not in problem["hint"].splitlines()[0]
+    assert "--accept too-little-memory" in problem["hint"].splitlines()[-1], (
+        "the resume line keeps the option"
+    )
+
+
+def test_the_api_accepts_the_same_codes(start, server_kind):
+    nodes, _ = full_shard(start, server_kind)
+    nodes.ok(1, "CONFIG", "SET", "maxmemory", "12mb")
+    swapped = layout(nodes, 1, "0-16383")
+    with pytest.raises(clusterboot.UsageError, match="'all' is not a code"):
+        clusterboot.up(swapped, rebalance=True, accept="all")
+    with pytest.raises(clusterboot.Refused, match=r"about \d+ keys would be evicted"):
+        clusterboot.up(swapped, rebalance=True, accept=["user-open"])
+    result = clusterboot.up(swapped, rebalance=True, accept=["too-little-memory"])
+    assert [problem.code for problem in result.warnings].count("too-little-memory") == 1
+    assert nodes.ok(1, "ROLE")[0] == "master"
+
+
+@pytest.mark.parametrize(("setting", "value"), [("requirepass", "closed"), ("appendonly", "yes")])
+def test_an_intended_loss_is_accepted_without_a_change_to_the_running_nodes(
+    start, server_kind, setting, value
+):
+    nodes = start(2, kind=server_kind, node_timeout=1000, extra=(*OPS, *REPLICATION, *QUICK))
+    file = layout(nodes, "0-16383", 0, auth=LOGIN)
+    nodes.ready_up(file)
+    fill(nodes, 0, range(10), 20)
+    nodes.configure({setting: value})
+    unit = Unit(nodes)
+    [problem] = problems(roll(unit, file, exit=5))
+    assert not problem["commands"]
+    assert problems(roll(unit, file, *accepting(problem)), "warnings", problem["code"])
+    assert [nodes.ok(index, "DBSIZE") for index in range(2)] == [20, 20]
+    assert sorted(unit.restarted) == sorted(nodes.addresses)
 
 
 @pytest.mark.about("moving")
@@ -167,7 +217,7 @@ def test_no_rerun_gets_past_a_weakened_node(start, server_kind, setting, value, 
     fill(nodes, 0, range(10), 20)
     nodes.configure({setting: value})
     unit = Unit(nodes)
-    weakened = [("weaker-after-restart", "n2", None)]
+    weakened = [("user-open" if setting == "requirepass" else "weaker-after-restart", "n2", None)]
     stopped = roll(unit, file, exit=5)
     assert stopped.named() == weakened
     [problem] = problems(stopped)
