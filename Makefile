@@ -46,13 +46,13 @@ test: $(VENV)/.developing $(VENV)/.servers
 fast-tests: $(VENV)/.compiled
 	CLUSTERBOOT_TEST_EXAMPLES=$(FEW_EXAMPLES) $(PYTEST) $(FAST_TESTS)
 
-test-slow: $(VENV)/.servers
+test-slow: $(VENV)/.servers $(VENV)/.tls-server
 	$(SLOW_TESTS)
 
 test-all: test test-slow
 
 # Without CLUSTERBOOT_TEST_TURN, the commit chooses the turn (tests/harness/turns.py).
-test-turn: $(VENV)/.servers
+test-turn: $(VENV)/.servers $(VENV)/.tls-server
 	$(SLOW_TESTS) --turn "$${CLUSTERBOOT_TEST_TURN:-$$($(BIN)/python -m tests.harness.turns)}"
 
 # So as not to block a release, it skips the tests of a server that cannot be fetched, and lists them at the end.
@@ -159,6 +159,11 @@ $(VENV)/.compiled: $(VENV)/.developing
 # If a server cannot be fetched, its tests are skipped.
 $(VENV)/.servers: tests/harness/fetch.py $(VENV)/.developing
 	@$(BIN)/python -m tests.harness.fetch && touch $@ || true
+
+# For logins by certificate. Without micromamba, their tests are skipped.
+$(VENV)/.tls-server: $(VENV)/.servers
+	@micromamba create --yes --quiet --prefix $(CURDIR)/$(VENV)/servers/valkey91-tls --override-channels \
+		--channel conda-forge valkey-server=9.1.0 && touch $@ || true
 
 $(VENV)/.all-servers: tests/harness/fetch.py $(VENV)/.developing
 	@$(BIN)/python -m tests.harness.fetch all && touch $@ || true

@@ -141,10 +141,11 @@ def _resting(items: Sequence[pytest.Item], turn: int) -> set[str]:
     for item in items:
         parameters = _parameters(item)
         kind = parameters.get("server_kind") or parameters.get("kind")
-        if isinstance(kind, str) and not _markers(item) & {"soak", "every_turn"}:
+        if isinstance(kind, str) and not _markers(item) & {"soak", "every_turn", "one_turn"}:
             kinds[item.nodeid] = kind
     slow = {item.nodeid for item in items if item.get_closest_marker("slow")}
-    return turns.left_out(kinds, turn) & slow
+    table = [item.nodeid for item in items if _markers(item) & {"soak", "one_turn"} == {"one_turn"}]
+    return (turns.left_out(kinds, turn) | turns.left_out_of_table(table, turn)) & slow
 
 
 def _is_smoke_test(item: pytest.Item) -> bool:

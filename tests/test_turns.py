@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness.turns import ROTATING_KINDS, TURNS, left_out, turn_of
+from tests.harness.turns import ROTATING_KINDS, TURNS, left_out, left_out_of_table, turn_of
 
 
 def cases(pattern: str, *kinds: str) -> dict[str, str]:
@@ -51,6 +51,13 @@ def test_every_turn_has_a_similar_share_of_each_kind() -> None:
     for turn in range(TURNS):
         shares = Counter(kinds[case] for case in running(kinds, turn))
         assert all(15 <= shares[kind] <= 35 for kind in ROTATING_KINDS), shares
+
+
+def test_each_case_of_a_large_table_runs_in_one_turn() -> None:
+    table = {f"test[{number}]" for number in range(46)}
+    by_turn = [table - left_out_of_table(table, turn) for turn in range(TURNS)]
+    assert sorted(case for cases in by_turn for case in cases) == sorted(table)
+    assert {len(cases) for cases in by_turn} == {3, 4}
 
 
 def test_without_a_repository_the_source_chooses_the_turn(tmp_path: Path) -> None:

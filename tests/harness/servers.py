@@ -147,6 +147,10 @@ def parts(kind: str) -> tuple[str, int, int]:
 @functools.cache
 def binary(kind: str) -> str:
     """Return the path of the server binary of `kind`; raises `Missing` with the reason."""
+    if kind == "valkey91-tls":  # the only one that knows logins by certificate; the embedded one has no TLS
+        for path in Path(sys.prefix).glob("servers/valkey91-tls/bin/valkey-server"):
+            return str(path)
+        raise Missing(f"{kind} is not here; 'make test-slow' fetches it, with micromamba")
     kind = kind.removesuffix("-tls")
     if kind not in (*KINDS, *DIFFER["starting"]):
         raise ValueError(f"no such kind of server: {kind}; there are {', '.join(KINDS)}")
@@ -208,7 +212,8 @@ class Servers:
     logged, which `changing` needs. If `ports` are given, there is no retry when a port is taken.
 
     With a kind such as valkey80-tls, each server also has a TLS port for clients. `tls_ports` maps the plain
-    port to it. The kinds built with TLS are redis70, redis74, redis80, valkey80 and valkey81.
+    port to it. The kinds built with TLS are redis70, redis74, redis80, valkey80, valkey81 and
+    valkey91 (see `binary`).
     """
 
     def __init__(

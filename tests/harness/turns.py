@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import hashlib
 import subprocess
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from contextlib import suppress
 from pathlib import Path
 
@@ -36,6 +36,11 @@ def left_out(kinds: Mapping[str, str], turn: int) -> set[str]:
         chosen = sorted(cases)[place]
         resting.update(case for case in cases if case != chosen)
     return resting
+
+
+def left_out_of_table(cases: Collection[str], turn: int) -> set[str]:
+    """Return the cases of a large table that do not run in this turn. Each case runs in exactly one turn."""
+    return set(cases).difference(sorted(cases)[turn::TURNS])
 
 
 def turn_of(root: Path) -> int:
