@@ -67,7 +67,7 @@ def test_no_slot_moves_to_a_node_that_would_reject_the_application(scene):
         assert refused.named() == [("user-missing", "b", "a")]
         assert HASH not in refused.out + refused.err + Path("log").read_text()
     assert "cluster_known_nodes:1" in scene.nodes.ok(1, "CLUSTER", "INFO")
-    [show] = re.findall("'clusterboot (.*)'", problems(refused)[0]["hint"])
+    [show] = re.findall("'clusterboot (.*?)'", problems(refused)[0]["hint"])
     [rules] = re.findall("user app (.*)", run(*show.split()).out)
     scene.nodes.ok(1, "ACL", "SETUSER", "app", "reset", *rules.split())
     scene.write()

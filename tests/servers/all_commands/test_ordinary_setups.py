@@ -182,14 +182,14 @@ class Cluster:
         return {name: value for name, value in values.items() if value is not None}
 
     def _forget_evicted(self):
-        """Check that no key is gone except by eviction, and return the share of keys that are left."""
+        """Check that no key is gone except by eviction, and return the share of the data that is left."""
         found = {}
         for index in self.primaries():
             found |= self._read(index)
         assert found.items() <= self.keys.items()
         evictions = self._evicted_before_restarts + sum(map(self._evictions, range(self.nodes.count)))
         assert self._written - len(found) <= evictions
-        share = len(found) / len(self.keys)
+        share = sum(map(len, found.values())) / sum(map(len, self.keys.values()))
         self.keys = found
         return share
 
@@ -208,7 +208,8 @@ class Cluster:
                 assert set(run(*words, *command, exit=3).codes()) == {"too-little-memory"}
                 words += ACCEPT_EVICTIONS
             outcome = run(*words, *command, timeout=300)
-        assert self._forget_evicted() >= (0.45 if needs_consent else 0.9)
+        # In so small a cache, the buffers of a move alone take up to a tenth of the memory.
+        assert self._forget_evicted() >= (0.45 if needs_consent else 0.8)
         self.nodes.until(self._replicas_have_the_keys, "replicas have their primaries' keys")
         return outcome
 
