@@ -108,7 +108,8 @@ def finishes(run):
 
 def test_a_roll_stops_at_the_first_node_that_has_lost_its_password(shards):
     shards.on_restart = lambda name: shards.users.update({name: OPEN})
-    assert shards.roll().codes == ["user-open"]
+    [problem] = shards.roll().ended.problems
+    assert (problem.code, problem.message[:20]) == ("user-open", "since its restart, c")
     assert (shards.restarted, shards.primaries) == (["c"], "ab")
 
 
