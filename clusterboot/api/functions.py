@@ -31,7 +31,7 @@ def up(
     *,
     rebalance: bool = False,
     dry_run: bool = False,
-    accept: str | Iterable[str] = (),
+    accept: str | Iterable[str] | None = None,
     wait: float = 0,
     timeout: float | None = None,
 ) -> UpResult:
@@ -46,8 +46,8 @@ def up(
     file = _as_file(topology)
     with hints_for(file):
         limits = time_limits(wait=wait, timeout=timeout)
-        is_one_code = isinstance(accept, str) or not isinstance(accept, Iterable)
-        codes = checked_codes([str(accept)] if is_one_code else [str(code) for code in accept])
+        is_one_code = isinstance(accept, str) or not isinstance(accept, Iterable | None)
+        codes = checked_codes([str(accept)] if is_one_code else [str(code) for code in accept or ()])
         check = check_rebalance if rebalance else None
         access = load_access(file, limits, check=check)
         job = new_job(access, limits, rebalance=rebalance, dry_run=dry_run)

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import NamedTuple
 
+from clusterboot.core.nodes.views import group_pairs
 from clusterboot.errors import Problem, warning
 from clusterboot.events import Reporter, Warnings
 
@@ -28,20 +29,22 @@ class Acceptance:
     """The codes that the operator has accepted for one command, and the `warnings` that they have become.
 
     A user that a restart has dropped is missing from then on. So `user-lost` also covers `user-missing` for
-    the `lost_users`, and on the nodes with `unseen_restarts`, where this run cannot know what was lost.
+    the `lost_users`, and on the nodes with `unseen_restarts`, which an earlier run has restarted.
     """
 
     def __init__(self, codes: frozenset[str] = frozenset(), report: Reporter = lambda event: None) -> None:
-        self._codes = codes
+        self.codes = codes
         self._warned: set[tuple[str, str | None, str]] = set()
         self.warnings = Warnings(report)
         self.lost_users: set[str] = set()
-        self.unseen_restarts: set[str] = set()
+        self.unseen_restarts: frozenset[str] = frozenset()
 
     def refusals(self, risks: Iterable[Risk]) -> list[Problem]:
-        """Warn of the accepted `risks`, and return the problems of the others."""
+        """Warn of the accepted `risks`, and return the problems of the others. Each fault is named once."""
+        by_fault = group_pairs(((risk.problem.code, risk.problem.node, risk.user), risk) for risk in risks)
         problems = []
-        for risk in risks:
+        for alike in by_fault.values():
+            risk = next((risk for risk in alike if not risk.cost), alike[0])  # one step may do more harm
             if not risk.cost:
                 problems.append(risk.problem)
             elif code := self._accepted_as(risk):
@@ -53,9 +56,9 @@ class Acceptance:
     def _accepted_as(self, risk: Risk) -> str | None:
         problem = risk.problem
         was_lost = risk.user in self.lost_users or problem.node in self.unseen_restarts
-        if problem.code == "user-missing" and was_lost and "user-lost" in self._codes:
+        if problem.code == "user-missing" and was_lost and "user-lost" in self.codes:
             return "user-lost"
-        return problem.code if problem.code in self._codes else None
+        return problem.code if problem.code in self.codes else None
 
     def _warn(self, risk: Risk, code: str) -> None:
         # A run finds the same fault at several steps, in other words or with other figures.

@@ -7,7 +7,7 @@ from itertools import chain
 
 from clusterboot.base.deadline import progress_counter
 from clusterboot.base.wording import join_few
-from clusterboot.core.acceptance import Acceptance, Risk
+from clusterboot.core.acceptance import Acceptance
 from clusterboot.core.application.users import (
     active_users,
     declared_users,
@@ -70,16 +70,16 @@ async def check_users(
                 lockouts.append((source, target, user, fault))
                 locked_out_by_source.setdefault(source, []).append(user)
     in_use = await users_in_use(fleet, locked_out_by_source, warn)
-    risks: dict[tuple[str, str], Risk] = {}  # one for each (target, user), even with several sources
+    risks = []
     for source, target, user, fault in lockouts:
         # After a failover, the source replicates the target, so the source's masteruser must work there too.
         is_failover = views[target].me.primary_id == views[source].id
-        is_used_by_source = is_failover and user == views[source].config.get("masteruser")
+        replicates = is_failover and user in await replication_users(fleet, views[source])
+        # Without a masteruser, each node may have the right masterauth for another node's default user.
+        is_used_by_source = replicates and views[source].config.get("masteruser") != ""
         if user in in_use[source] or is_used_by_source:
-            replicates = is_failover and user in await replication_users(fleet, views[source])
-            risk = missing_user_risk(target, source, user, fault, replicates=replicates)
-            risks.setdefault((target, user), risk)
-    problems = acceptance.refusals(risks.values())
+            risks.append(missing_user_risk(target, source, user, fault, replicates=replicates))
+    problems = acceptance.refusals(risks)
     if acted:
         problems = [problem._replace(exit=Exit.NODE) for problem in problems]
     raise_problems(problems)

@@ -32,6 +32,7 @@ _USER_DATA_LIMITS = Limits(size=1024 * MEGABYTE, elements=7_680_000)
 _USER_DATA_COMMANDS = (
     "CLUSTER GETKEYSINSLOT",
     "SCAN",
+    "RANDOMKEY",
     "DUMP",
     "LRANGE",
     "ZRANGE",

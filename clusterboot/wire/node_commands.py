@@ -82,6 +82,7 @@ _TABLE = {
     "SREM": Spec(probe=f"{_NO_KEY} x", rules=_REPLAY_RULES),
     "DEL, UNLINK, WATCH": Spec(probe=_TWO_KEYS),
     "SCAN": Spec("command", rules=_READ_RULES),
+    "RANDOMKEY": Spec("command", probe="", rules=_READ_RULES),
     "MEMORY USAGE, OBJECT ENCODING, DUMP, PEXPIRETIME": Spec(probe=_NO_KEY, rules=(*_READ_RULES, "~*")),
     "TYPE, EXISTS, PTTL, STRLEN, LLEN, ZCARD, HLEN, SCARD, ARCOUNT": Spec(probe=_NO_KEY, rules=_READ_RULES),
     "HSCAN, SSCAN": Spec(probe=f"{_NO_KEY} 0", rules=_READ_RULES),

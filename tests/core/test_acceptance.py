@@ -35,6 +35,13 @@ def test_a_risk_without_a_cost_is_neither_accepted_nor_offered():
     assert (acceptance.refusals([fatal]), list(acceptance.warnings)) == ([fatal.problem], [])
 
 
+def test_a_fault_cannot_be_accepted_if_any_step_makes_it_fatal():
+    acceptance = Acceptance(frozenset(["user-open"]))
+    fatal = risk("user-open", cost="", message="a failover")
+    assert acceptance.refusals([risk("user-open"), fatal, risk("user-open")]) == [fatal.problem]
+    assert list(acceptance.warnings) == []
+
+
 def test_each_fault_is_reported_once_in_whatever_words():
     events = []
     acceptance = Acceptance(frozenset(["user-open"]), events.append)
@@ -50,7 +57,7 @@ def test_a_lost_user_is_missing_from_then_on(user, node, is_covered):
     for code, expected in (("user-lost", is_covered), ("user-open", False)):
         acceptance = Acceptance(frozenset([code]))
         acceptance.lost_users.add("lost")
-        acceptance.unseen_restarts.add("unseen")
+        acceptance.unseen_restarts = frozenset(["unseen"])
         assert (acceptance.refusals([risk("user-missing", user=user, node=node)]) == []) == expected
         assert acceptance.refusals([risk("weaker-after-restart", user=user, node=node)])
 

@@ -36,7 +36,7 @@ _KEY_MOVING_COMMANDS = {"migrate", "restore-asking"}
 # a quiet application, but excludes a forgotten redis-cli.
 _MAX_IDLE_SECONDS = 300
 # The cost of accepting that a user is missing.
-LOCKOUT_COST = "those clients are locked out"
+LOCKOUT_COST = "clients are locked out"
 
 
 # Three items: the nodes on which a user differs, a verb that says how, and the other nodes. The verb is None
@@ -246,8 +246,8 @@ def missing_user_risk(target: str, source: str, user: str, fault: Lockout, *, re
     """
     logins = "replicas" if replicates else "clients"
     message = f"{target} {fault} the user {user}, which {logins} are using on {source}."
-    hint = "give it the same user, with ACL SETUSER and in its config file or aclfile, then rerun the same "
-    hint += f"command. '{definitions_line(source)}' shows the definition"
+    hint = "give it the same user, with ACL SETUSER and in its config file or aclfile. "
+    hint += f"'{definitions_line(source)}' shows the definition"
     if fault is Lockout.NO_COMMANDS:
         hint += " and any roles"
     problem = refusal("user-missing", message, node=target, peer=source, hint=hint)

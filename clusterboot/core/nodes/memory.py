@@ -24,6 +24,8 @@ SAFE_PERCENT = 80
 _MIN_EVICTABLE_PERCENT = 100 - NEARLY_FULL_PERCENT
 # A full cache evicts keys all day. So another node may take its place with this share of the room.
 _CACHE_SHARE = 0.95
+# To give up that room and stay clear of rejecting writes, it must be able to evict this share of the data.
+_MIN_CACHED_SHARE = 0.15
 # Any other keys need this many times their size, because hash tables grow and clients keep writing.
 _RESERVE_FACTOR = 1.1
 # A client's buffers and one write may use this many bytes.
@@ -88,10 +90,10 @@ def is_full(view: View) -> bool:
     running_trims = to_int(view.cluster.get("cluster_slot_migration_active_trim_running", ""))
     if pending_frees or running_trims:
         return False
-    return _evictable_keys(view, on=view) == 0
+    return evictable_keys(view, on=view) == 0
 
 
-def _evictable_keys(view: View, on: View) -> int | None:
+def evictable_keys(view: View, on: View) -> int | None:
     """Return how many of a node's keys the maxmemory-policy of `on` may evict; None if it is unknown."""
     policy = on.info.get("maxmemory_policy", "")
     if policy.startswith("volatile-"):
@@ -105,7 +107,7 @@ def _evictable_keys(view: View, on: View) -> int | None:
 
 def can_make_room(view: View, on: View) -> bool:
     """Return whether `on` could evict enough of a node's keys to keep accepting writes once it is full."""
-    evictable = _evictable_keys(view, on)
+    evictable = evictable_keys(view, on)
     if not evictable:
         return False
     return 100 * evictable >= _MIN_EVICTABLE_PERCENT * view.key_count
@@ -128,8 +130,18 @@ def is_full_cache(view: View) -> bool:
 
 
 def stays_a_cache(source: View, target: View) -> bool:
-    """Return whether `source` is a full cache whose keys `target` can evict too."""
-    return is_full_cache(source) and can_make_room(source, on=target)
+    """Return whether `source` is a full cache, and `target` can evict enough of its data to be one too."""
+    return is_full_cache(source) and _evictable_share(source, on=target) >= _MIN_CACHED_SHARE
+
+
+def _evictable_share(view: View, on: View) -> float:
+    """Return the share of a node's data, in bytes, that `on` is known to be able to evict."""
+    evictable = evictable_keys(view, on)
+    if not evictable:
+        return 0.0
+    if evictable >= view.key_count:
+        return 1.0
+    return min(1.0, view.expiring_bytes / max(1, data_size(view.info)))
 
 
 def room_needed(size: float, source: View, target: View) -> float:
@@ -139,18 +151,24 @@ def room_needed(size: float, source: View, target: View) -> float:
 
 def holds_as_much(node: View, other: View) -> bool:
     """Return whether a node's maxmemory is at least that of `other`, or nearly so for a full cache."""
-    _, limit = memory_and_limit(node)
-    _, other_limit = memory_and_limit(other)
-    share = _CACHE_SHARE if stays_a_cache(other, node) else 1.0
-    return (limit or inf) >= share * (other_limit or inf)
+    return _limit(node) >= _limit(other) or (stays_a_cache(other, node) and has_similar_limit(node, other))
+
+
+def has_similar_limit(node: View, other: View) -> bool:
+    """Return whether a node's maxmemory is at most a few percent below that of `other`."""
+    return _limit(node) >= _CACHE_SHARE * _limit(other)
+
+
+def _limit(view: View) -> float:
+    _, limit = memory_and_limit(view)
+    return limit or inf
 
 
 def are_similar_caches(views: Collection[View]) -> bool:
     """Return whether all these nodes evict keys when they are full, and have nearly the same maxmemory."""
     if not all(may_evict(view) and (not view.key_count or can_make_room(view, on=view)) for view in views):
         return False
-    limits = [memory_and_limit(view)[1] or 0 for view in views]
-    return min(limits) >= _CACHE_SHARE * max(limits)
+    return has_similar_limit(min(views, key=_limit), max(views, key=_limit))
 
 
 def keys_to_evict(node: View, used: float, holdings: Iterable[tuple[View, float]]) -> float | None:
@@ -159,17 +177,16 @@ def keys_to_evict(node: View, used: float, holdings: Iterable[tuple[View, float]
     `holdings` has each node whose keys it would hold, with the bytes of those keys.
     """
     evictable_bytes = 0.0
-    evictable_keys = 0.0
+    keys = 0.0
     for source, size in holdings:
-        if source.key_count and size:
-            evictable = _evictable_keys(source, on=node) or 0
-            evictable_bytes += size * evictable / source.key_count
-            evictable_keys += evictable * size / max(data_size(source.info), size)
+        if size:
+            evictable_bytes += size * _evictable_share(source, on=node)
+            keys += (evictable_keys(source, on=node) or 0) * size / max(data_size(source.info), size)
     _, limit = memory_and_limit(node)
     assert limit, "a node without maxmemory has room for everything"
     if not evictable_bytes or percent_full(used - evictable_bytes, limit) >= NEARLY_FULL_PERCENT:
         return None
-    return max(0, used - limit) / evictable_bytes * evictable_keys
+    return max(0, used - limit) / evictable_bytes * keys
 
 
 def eviction_cost(keys: float | None) -> str:

@@ -156,6 +156,7 @@ class View:
     compare_error: str = ""  # why a replica's keys could not be compared with its primary's
     copy_of: str = ""  # if this lone node has all or most of another node's keys, the name of the other node
     misconf: str = ""
+    expiring_bytes: float = 0  # the size of its keys with a TTL, if `keys/expiring_keys` has sampled them
     # A key-by-key comparison with its sync source. It is made only when a command first queries the nodes.
     difference: KeyDifference | None = None
     last_heard: Mapping[str, float] = field(default_factory=dict)  # see `parsing.last_pong_times`

@@ -9,6 +9,7 @@ from functools import partial
 from clusterboot.base.causes import Cause
 from clusterboot.core.acceptance import Acceptance
 from clusterboot.core.application.replication_logins import CERTIFICATE_LOGIN
+from clusterboot.core.keys.expiring_keys import with_expiring_bytes
 from clusterboot.core.nodes.parsing import parse_info
 from clusterboot.core.nodes.views import Views, to_int
 from clusterboot.core.observe.setups import ACL_LIST, users_by_node
@@ -44,6 +45,8 @@ async def unfit_node_problems(
     """
     planned = transfers(steps, views)
     names = {name for transfer in planned for name in (transfer.source, transfer.target)}
+    failovers = [(transfer.source, transfer.target) for transfer in planned if transfer.is_failover]
+    views = await with_expiring_bytes(fleet, views, failovers)
     setups = await read_logins(fleet, views.only(names))
     for primary, replica, is_failover in planned:
         if is_failover and may_have_evicted(views[replica], views[primary]):

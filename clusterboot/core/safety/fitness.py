@@ -112,23 +112,23 @@ def _replicas_of(primary: str, primary_of: Mapping[str, str]) -> list[str]:
 
 def transfer_risks(
     planned: Iterable[Transfer], setups: Mapping[str, Setup], topology: Topology
-) -> list[Risk]:
-    """Return the risks of the targets that are unfit. Each fault is named once, with its first source."""
-    risks: dict[tuple[str, str | None], Risk] = {}
+) -> Iterator[Risk]:
+    """Yield the risks of the targets that are unfit."""
     for transfer in planned:
         source = setups[transfer.source]
         target = setups[transfer.target]
         for user in opened_users(target, [source], topology):
             future_replica = source.view if transfer.is_failover else None
-            risk = open_user_risk(_open_user_refusal(transfer, user), user, future_replica)
-            risks.setdefault((transfer.target, user), risk)
+            yield open_user_risk(_open_user_refusal(transfer, user), user, future_replica)
         if not transfer.is_failover:
             continue
+        shortage = memory_shortage(target.view, [source.view])
         if target.missing_keys:
-            risks.setdefault((transfer.target, None), _evicted_risk(target, source.view))
-        if shortage := memory_shortage(target.view, [source.view]):
-            risks.setdefault((transfer.target, None), _memory_risk(transfer, shortage))
-    return list(risks.values())
+            would_reject_writes = shortage is not None and not shortage.cost
+            cost = "" if would_reject_writes else "a failover loses those keys"
+            yield Risk(_evicted_refusal(target, source.view), cost)
+        elif shortage:
+            yield _memory_risk(transfer, shortage)
 
 
 def opened_users(node: Setup, others: Sequence[Setup], topology: Topology) -> Iterator[str]:
@@ -159,11 +159,14 @@ def _is_declared_open(user: str, node: Setup, others: Sequence[Setup], topology:
 
 def open_user_risk(problem: Problem, user: str, future_replica: View | None) -> Risk:
     """Return the risk for a `problem` about an open user. `future_replica` will replicate that node."""
-    config = future_replica.config if future_replica else {}
-    # AUTH without a username is an error if the default user has no password.
-    if user == _DEFAULT_USER and config.get("masterauth") and not config.get("masteruser"):
-        return Risk(problem.with_remarks(SEE_CHANGE_A_SETTING))
+    if future_replica and user == _DEFAULT_USER and _may_send_only_a_password(future_replica):
+        # AUTH without a username is an error if the default user has no password.
+        return Risk(problem.with_remarks(SEE_CHANGE_A_SETTING), user=user)
     return Risk(problem, "its keys need no password", user)
+
+
+def _may_send_only_a_password(replica: View) -> bool:
+    return replica.config.get("masterauth") != "" and not replica.config.get("masteruser")
 
 
 class Shortage(NamedTuple):
@@ -180,8 +183,8 @@ class Shortage(NamedTuple):
     @property
     def phrase(self) -> str:
         """Completes "the node …"."""
-        phrase = f"has a maxmemory of {megabytes(self.limit)} for {megabytes(self.used)} of data, so as a "
-        return phrase + f"primary it would {'evict keys' if self.cost else 'reject writes'}"
+        phrase = f"has a maxmemory of {megabytes(self.limit)} for {megabytes(self.used)} of data"
+        return phrase if self.cost else f"{phrase}, so as a primary it would reject writes"
 
 
 def memory_shortage(node: View, others: Sequence[View]) -> Shortage | None:
@@ -233,15 +236,14 @@ def _memory_risk(transfer: Transfer, shortage: Shortage) -> Risk:
     return Risk(problem, shortage.cost)
 
 
-def _evicted_risk(replica: Setup, primary: View) -> Risk:
+def _evicted_refusal(replica: Setup, primary: View) -> Problem:
     name = replica.view.name
     message = f"{name} lacks at least {count_of(replica.missing_keys, 'key')} of {primary.name}, probably "
     message += "because it has evicted keys."
     limits = [memory_and_limit(view)[1] or 0 for view in (primary, replica.view)]
     higher_limit = max(limits) if all(limits) else 0  # 0 means no limit
     hint = f"{full_sync_repair(higher_limit)}. Then rerun the same command"
-    problem = refusal("too-little-memory", message, node=name, peer=primary.name, hint=hint)
-    return Risk(problem, "a failover loses those keys")
+    return refusal("too-little-memory", message, node=name, peer=primary.name, hint=hint)
 
 
 def full_sync_repair(limit: int) -> str:

@@ -16,6 +16,7 @@ from clusterboot.base.wording import join_few, with_verb
 from clusterboot.core.acceptance import Acceptance
 from clusterboot.core.application.replication_logins import CERTIFICATE_LOGIN
 from clusterboot.core.keys.big_keys import KeySizes, measure_keys
+from clusterboot.core.keys.expiring_keys import with_expiring_bytes
 from clusterboot.core.keys.functions import function_copy_problems
 from clusterboot.core.keys.modules import module_refusals
 from clusterboot.core.keys.node_keys import count_keys, select_rejection
@@ -139,7 +140,9 @@ async def measure_moves(
             )
             for step in steps
         ]
-        problems += (acceptance or Acceptance()).refusals(memory_risks(moves, views))
+        holders = [*pair_names, *((target, target) for _source, target in pair_names)]
+        risks = memory_risks(moves, await with_expiring_bytes(fleet, views, holders))
+        problems += (acceptance or Acceptance()).refusals(risks)
         checks = [
             module_refusals(fleet, owner_by_source[step.node], views[step.peer], step.slots) for step in steps
         ]

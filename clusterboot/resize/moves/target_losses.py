@@ -6,7 +6,7 @@ from collections import defaultdict
 
 from clusterboot.base.slots import Slots
 from clusterboot.core.acceptance import Acceptance, Risk
-from clusterboot.core.nodes.memory import can_make_room, stays_a_cache
+from clusterboot.core.nodes.memory import can_make_room, has_similar_limit, is_full_cache
 from clusterboot.core.nodes.parsing import parse_fields
 from clusterboot.core.nodes.views import View, to_int
 from clusterboot.errors import Problem, node_problem
@@ -57,11 +57,12 @@ class TargetLosses:
     def memory_problems(self) -> list[Problem]:
         """Return the problem if the target has filled up, although it was expected to have enough room.
 
-        A Redis task ignores the target's maxmemory, so the target evicts keys afterward. In a full cache,
+        A Redis task ignores the target's maxmemory, so the target evicts keys afterward. In a cache,
         that is no problem, because clients fill any room that it has.
         """
         has_filled_up = self._exceeded_maxmemory or self._evicted > 0
-        if not has_filled_up or stays_a_cache(self._source, self._target):
+        can_evict = can_make_room(self._source, on=self._target)
+        if not has_filled_up or (can_evict and self._is_eviction_normal()):
             return []
         source = self._source.name
         target = self._target.name
@@ -71,8 +72,14 @@ class TargetLosses:
         hint = f"raise maxmemory on {target} or give it fewer slots ('weight' in the topology)"
         hint += ", then rerun the same command"
         problem = node_problem("too-little-memory", message, node=target, peer=source, hint=hint)
-        cost = "more keys would be evicted" if can_make_room(self._source, on=self._target) else ""
+        cost = "more keys would be evicted" if can_evict else ""
         return self._acceptance.refusals([Risk(problem, cost)])
+
+    def _is_eviction_normal(self) -> bool:
+        """Whether the source evicts keys too, or is a full cache that has no more room than the target."""
+        if to_int(self._source.info.get(_EVICTED, "")):
+            return True
+        return is_full_cache(self._source) and has_similar_limit(self._target, self._source)
 
     def rejection_problem(self, *, moved: bool) -> Problem | None:
         """Return the problem for a target that rejected some of the commands from a Redis task.

@@ -2,19 +2,19 @@
 
 A run stops at the first group that comes back weaker, or is killed first. So only the group that has
 restarted last can be such a group, and the other shards show how it used to be. Nodes may differ on purpose,
-as with an AOF only on replicas, or a small extra replica. So a node is suspected of having lost persistence
-or memory only if its shard now has fewer nodes with that than every other shard.
+as with an AOF only on replicas, or an extra replica without one. So a node is suspected of having lost
+persistence only if its shard now has fewer nodes with that than every other shard.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from functools import partial
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 
 from clusterboot.core.acceptance import Risk
+from clusterboot.core.nodes.leftover_settings import is_barred
 from clusterboot.core.nodes.replication_history import has_joined_since_start
-from clusterboot.core.nodes.views import Views, group_pairs
-from clusterboot.core.safety.fitness import Setup, memory_shortage
+from clusterboot.core.nodes.views import View, Views, group_pairs
+from clusterboot.core.safety.fitness import Setup
 from clusterboot.resize.roll.restart_order import Group
 from clusterboot.resize.roll.weakened_nodes import lost_persistence_risks, opened_risks, shrunk_risks
 from clusterboot.topology import Topology
@@ -56,34 +56,33 @@ def suspected_risks(
         others = [setup for other, setup in setups.items() if other not in restarted]
         if others and is_skipped:
             yield from opened_risks(node, others, primary, topology)
-            yield from shrunk_risks(node.view, primary)
+            yield from _suspected_shrinking(node.view, primary)
             yield from lost_persistence_risks(node, min(others, key=lambda other: other.durability))
         return
-
-    def has_room(setup: Setup) -> bool:
-        return memory_shortage(setup.view, [views.primary_of(setup.view)]) is None
-
-    own_shard = shards[primary.name]
     yield from opened_risks(node, [setups[owner] for owner in untouched], primary, topology)
-    if _has_fewest(own_shard, untouched.values(), has_room):
-        yield from shrunk_risks(node.view, primary)
-    if model := _lost_persistence(node, own_shard, untouched.values()):
+    yield from _suspected_shrinking(node.view, primary)
+    if model := _lost_persistence(node, shards[primary.name], untouched.values()):
         yield from lost_persistence_risks(node, model)
+
+
+def _suspected_shrinking(node: View, primary: View) -> Iterator[Risk]:
+    if is_barred(node):  # it takes over only in a planned failover, which has its own check
+        return
+    for risk in shrunk_risks(node, primary):
+        way_out = "" if risk.cost else "if it is meant to be small, set 'cluster-replica-no-failover yes'"
+        yield risk._replace(problem=risk.problem.with_remarks(way_out))
 
 
 def _lost_persistence(node: Setup, own_shard: _Shard, others: Collection[_Shard]) -> Setup | None:
     """Return a node of the `others` with the best persistence that `node` and its shard lack."""
     models = {setup.durability: setup for shard in others for setup in shard}
     for level in sorted(models, reverse=True):
-        if level > node.durability and _has_fewest(own_shard, others, partial(_persists, level)):
+        has_fewest = all(_count(own_shard, level) < _count(other, level) for other in others)
+        if level > node.durability and has_fewest:
             return models[level]
     return None
 
 
-def _persists(level: int, node: Setup) -> bool:
-    return node.durability >= level
-
-
-def _has_fewest(shard: _Shard, others: Iterable[_Shard], is_counted: Callable[[Setup], bool]) -> bool:
-    count = sum(map(is_counted, shard))
-    return all(count < sum(map(is_counted, other)) for other in others)
+def _count(shard: _Shard, level: int) -> int:
+    """Return how many nodes of a shard are at least that durable."""
+    return sum(node.durability >= level for node in shard)

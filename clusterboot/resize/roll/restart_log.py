@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable
+from itertools import chain
 
 from clusterboot.core.acceptance import Acceptance, Risk
+from clusterboot.core.keys.expiring_keys import with_expiring_bytes
 from clusterboot.core.nodes.borrowed import original_settings
 from clusterboot.core.nodes.views import View, Views
 from clusterboot.core.observe.fit_nodes import read_logins
@@ -74,6 +76,7 @@ class RestartLog:
         """
         used_by_group = self._users_before_restart
         self._users_before_restart = set()
+        views = await self._with_expiring_bytes(views, [after.view.name for _, after in self._unchecked])
         risks: list[Risk] = []
         while self._unchecked:
             before, after = self._unchecked.pop(0)
@@ -88,12 +91,16 @@ class RestartLog:
         """Return the problems of the nodes that are still weakened, in `groups` that restarted before."""
         if not groups:
             return []
-        setups = await self._read_all(views)
+        setups = await self._read_all(await self._with_expiring_bytes(views, chain(*groups)))
         risks: list[Risk] = []
         for group in groups:
             for name in group:
                 risks += suspected_risks(name, group, setups, self._topology, is_skipped=name in skipped)
         return self._acceptance.refusals(risks)
+
+    async def _with_expiring_bytes(self, views: Views, restarted: Iterable[str]) -> Views:
+        pairs = [(views.primary_of(views[name]).name, name) for name in restarted]
+        return await with_expiring_bytes(self._fleet, views, pairs)
 
     async def _check_users(
         self, before: Setup, after: Setup, members: Views, used_by_group: set[str]
@@ -103,17 +110,17 @@ class RestartLog:
         # If no user was lost, ask no member.
         users_by_member = dict.fromkeys(members, lost) if lost else {}
         in_use = await users_in_use(self._fleet, users_by_member, self.warnings.add)
-        all_in_use = used_by_group.union(*in_use.values())
+        node = members[after.view.name]
+        for_replication = set()
+        if lost and node.me.is_replica:
+            for_replication = await replication_users(self._fleet, members.primary_of(node))
+        all_in_use = used_by_group.union(for_replication, *in_use.values())
         needed = sorted(user for user in lost if user in all_in_use)
         unused = [user for user in lost if user not in needed]
         new_warning_by_loss = restarts.loss_warnings(before, after, unused)
         # If both dicts have a warning about the same loss, the earlier warning wins.
         self._warning_by_loss = new_warning_by_loss | self._warning_by_loss
         self.warnings.add(self._warning_by_loss.values())
-        node = members[after.view.name]
-        for_replication = set()
-        if needed and node.me.is_replica:
-            for_replication = await replication_users(self._fleet, members.primary_of(node))
         return [
             restarts.lost_user_risk(node.name, user, lost[user], replicates=user in for_replication)
             for user in needed

@@ -107,11 +107,11 @@ def lost_user_risk(node: str, user: str, fault: Lockout, *, replicates: bool) ->
     logins = "replicas" if replicates else "clients"
     # `fault` is the verb of the sentence.
     message = f"since its restart, {node} {fault} the user {user}, which {logins} are using."
-    hint = f"copy the user's line, and any roles, from '{_ACL_LIST}' into the config file or aclfile "
-    hint += f"of every node, and restart {node} again"
+    hint = f"copy it and any roles from '{_ACL_LIST}' into every node's config file or aclfile, "
+    hint += f"and restart {node}"
     problem = node_problem("user-lost", message, node, hint=hint)
     if replicates:
-        return Risk(problem.with_remarks(SEE_CHANGE_A_SETTING))
+        return Risk(problem.with_remarks(SEE_CHANGE_A_SETTING), user=user)
     return Risk(problem, LOCKOUT_COST, user)
 
 

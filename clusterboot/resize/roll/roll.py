@@ -24,6 +24,7 @@ import asyncio
 from collections.abc import AsyncIterator, Collection, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import replace
+from itertools import chain
 
 from clusterboot import errors
 from clusterboot.base.wording import count_of
@@ -149,7 +150,9 @@ class _Run:
         If the first step restarts those nodes, that may repair them. They are then checked after that step.
         """
         restarted = last_restarted(views, self.request.all_groups, self._finished)
-        self.request.acceptance.unseen_restarts.update(self._finished, *restarted)
+        self.request.acceptance.unseen_restarts = self._skipped.intersection(
+            chain(self._finished, *restarted)
+        )
         problems = await self._log.weakened_earlier(restarted, views, self._skipped)
         first_to_restart = steps[0].nodes if steps and isinstance(steps[0], Restart) else ()
         if any(problem.node not in first_to_restart for problem in problems):

@@ -145,7 +145,7 @@ async def test_locking_clients_out_can_be_accepted(step):
     acceptance = Acceptance(frozenset(["user-missing"]))
     await check_users(fleet("user other", WRITING), SIX, six(), [step], list, acceptance, acted=False)
     assert [problem.advice for problem in acceptance.warnings] == [
-        "you have accepted that those clients are locked out"
+        "you have accepted that clients are locked out"
     ]
 
 

@@ -19,12 +19,13 @@ MB = 2**20
 MOVE = MoveSlots("a", "b", slots("0"))
 
 
-def setup(name, *users, used=50, limit=0, aof="0", policy="noeviction", expires=0, **fields):
-    """A node with 10,000 keys. `used` and `limit` are in MB."""
+def setup(name, *users, used=50, limit=0, aof="0", policy="noeviction", expires=0, expiring=0, **fields):
+    """A node with 10,000 keys. `used`, `limit` and `expiring` are in MB."""
     view = six()[name]
     info = {**view.info, "used_memory": str(used * MB), "maxmemory": str(limit * MB), "aof_enabled": aof}
     info |= {"maxmemory_policy": policy, "db0": f"keys=10000,expires={expires}"}
-    return Setup(replace(view, info=info, databases={0: 10_000}), {}, parse_users(users))._replace(**fields)
+    view = replace(view, info=info, databases={0: 10_000}, expiring_bytes=expiring * MB)
+    return Setup(view, {}, parse_users(users))._replace(**fields)
 
 
 def with_config(node, **config):
@@ -32,7 +33,7 @@ def with_config(node, **config):
 
 
 def risks(source, target, top=SIX, *, is_failover=False):
-    return transfer_risks([Transfer("a", "d", is_failover)], {"a": source, "d": target}, top)
+    return list(transfer_risks([Transfer("a", "d", is_failover)], {"a": source, "d": target}, top))
 
 
 def refusals(*nodes, **options):
@@ -140,19 +141,28 @@ def test_a_successor_needs_room_for_the_data_or_as_much_as_its_primary(primary_l
 
 
 @pytest.mark.parametrize(
-    ("policy", "expires", "cost"),
+    ("policy", "expires", "expiring", "cost"),
     [
-        ("allkeys-lru", 0, "about 2,000 keys would be evicted"),
-        ("volatile-lru", 5000, "about 2,000 keys would be evicted"),
-        ("volatile-lru", 1500, ""),  # the other keys alone need more
-        ("noeviction", 10_000, ""),
+        ("allkeys-lru", 0, 0, "about 2,000 keys would be evicted"),
+        ("volatile-lru", 10_000, 0, "about 2,000 keys would be evicted"),
+        ("volatile-lru", 1000, 25, "about 400 keys would be evicted"),
+        ("volatile-lru", 9000, 10, ""),  # the other keys alone need more
+        ("noeviction", 10_000, 50, ""),
     ],
 )
-def test_too_little_memory_can_be_accepted_only_if_the_node_can_evict_enough(policy, expires, cost):
-    primary = setup("a", limit=100, expires=expires)
+def test_too_little_memory_can_be_accepted_only_if_the_node_can_evict_enough(policy, expires, expiring, cost):
+    primary = setup("a", limit=100, expires=expires, expiring=expiring)
     [risk] = risks(primary, setup("d", limit=40, policy=policy), is_failover=True)
     assert risk.cost == cost
-    assert risk.problem.message.endswith("evict keys." if cost else "reject writes.")
+    assert risk.problem.message.endswith("of data." if cost else "reject writes.")
+    [risk] = risks(primary, setup("d", limit=40, policy=policy, missing_keys=5), is_failover=True)
+    assert bool(risk.cost) == bool(cost), "evicted keys do not hide that it would reject writes"
+
+
+@pytest.mark.parametrize(("expiring", "is_refused"), [(50, False), (2, True), (0, True)])
+def test_many_keys_with_a_ttl_make_no_cache_if_they_are_small(expiring, is_refused):
+    primary = setup("a", used=99, limit=100, policy="volatile-lru", expires=9000, expiring=expiring)
+    assert bool(risks(primary, setup("d", limit=96, policy="volatile-lru"), is_failover=True)) == is_refused
 
 
 @pytest.mark.parametrize(
@@ -182,3 +192,5 @@ def test_an_open_default_user_would_reject_the_password_of_the_former_primary(
     source = with_config(setup("a", CLOSED), masterauth=masterauth, masteruser=masteruser)
     [risk] = risks(source, setup("d", OPEN), is_failover=is_failover)
     assert bool(risk.cost) == can_be_accepted
+    [risk] = risks(with_config(source), setup("d", OPEN), is_failover=is_failover)
+    assert bool(risk.cost) != is_failover, "it rejects CONFIG"

@@ -10,7 +10,7 @@ from clusterboot.core.nodes.views import View
 from clusterboot.resize.moves.target_losses import TargetLosses
 
 
-def arrival(*counts, source_used=50, policy="allkeys-lru", accept=()) -> TargetLosses:
+def arrival(*counts, source_used=50, evicted=0, limit=100, policy="allkeys-lru", accept=()) -> TargetLosses:
     """An arrival after these replies to INFO, whose values are in the order of the names below."""
     names = (
         "unexpected_error_replies",
@@ -20,8 +20,8 @@ def arrival(*counts, source_used=50, policy="allkeys-lru", accept=()) -> TargetL
         "maxmemory",
     )
     cache = {"used_memory": f"{source_used}", "maxmemory": "100", "maxmemory_policy": "allkeys-lru"}
-    source = View("a", "", (), {**cache, "evicted_keys": "7"}, databases={0: 10})
-    target = View("b", "", (), {"maxmemory_policy": policy})
+    source = View("a", "", (), {**cache, "evicted_keys": f"{evicted}"}, databases={0: 10})
+    target = View("b", "", (), {"maxmemory_policy": policy, "maxmemory": f"{limit}"})
     counted = TargetLosses(source, target, Slots.parse("0-9"), Acceptance(frozenset(accept)))
     for values in counts:
         fields = zip(names, values.split(), strict=False)
@@ -66,6 +66,7 @@ def test_refused_commands_are_counted_after_the_first_reply(counts: tuple[str, .
 def test_a_full_target_is_an_error_unless_evictions_are_expected(counts, message):
     problems = arrival(*counts).memory_problems()
     assert [problem.message[: len(message)] for problem in problems] == [message] * bool(message)
-    for expected in ({"source_used": 99}, {"accept": ["too-little-memory"]}):
+    assert len(arrival(*counts, source_used=99, limit=60).memory_problems()) == len(problems)
+    for expected in ({"source_used": 99}, {"evicted": 7, "limit": 60}, {"accept": ["too-little-memory"]}):
         assert arrival(*counts, **expected).memory_problems() == []
         assert len(arrival(*counts, **expected, policy="noeviction").memory_problems()) == len(problems)

@@ -61,7 +61,8 @@ def resize(before, after, used=100, policy="allkeys-lru", new_policy=None, expir
     world = World(*(Server(f"n{index}", slots=slots) for index, slots in enumerate(ranges)), Server("new"))
     info = {"used_memory": f"{used}000000", "used_memory_startup": "1000000", "maxmemory": "100000000"}
     info |= {"maxmemory_policy": policy, "db0": f"keys=100000,expires={expires}"}
-    views = {name: replace(world.view(name), info=info, databases={0: 100_000}) for name in world.servers}
+    fields = {"info": info, "databases": {0: 100_000}, "expiring_bytes": expires * 990}
+    views = {name: replace(world.view(name), **fields) for name in world.servers}
     empty = {"used_memory": "1000000", "used_memory_startup": "1000000", "maxmemory": f"{new_limit}000000"}
     views["new"] = replace(world.view("new"), info=empty | {"maxmemory_policy": new_policy or policy})
     if after > before:

@@ -29,7 +29,16 @@ def after_restarts(restarted, roles=SHARDS, pause=5):
 
 
 async def blamed(
-    restarted, without_aof, groups=SINGLES, roles=SHARDS, *, resumed=True, pause=5, small="", opened=""
+    restarted,
+    without_aof,
+    groups=SINGLES,
+    roles=SHARDS,
+    *,
+    resumed=True,
+    pause=5,
+    small="",
+    opened="",
+    barred="",
 ):
     async def ask(name, command):
         if command == ("ACL", "LIST"):
@@ -38,6 +47,7 @@ async def blamed(
 
     views = after_restarts(restarted, roles, pause)
     views = configured(views, "info", abcdef={"used_memory": "50"}, **{small: {"maxmemory": "40"}})
+    views = configured(views, **{barred: {"cluster-replica-no-failover": "yes"}})
     suspects = last_restarted(views, map(tuple, groups.split()), finished=())
     log = RestartLog(SimpleNamespace(ask=ask), SIX, lambda event: None, Acceptance())
     problems = await log.weakened_earlier(suspects, views, skipped=restarted if resumed else ())
@@ -86,10 +96,9 @@ async def test_without_another_shard_only_a_resumed_run_assumes_a_loss(restarted
     assert await blamed(restarted, restarted, groups, roles, resumed=False) == ""
 
 
-@pytest.mark.parametrize("lacks", ["without_aof", "small"])
 @pytest.mark.parametrize(("lacking", "expected"), [("d", ""), ("cd", ""), ("cdf", "d"), ("cdef", "")])
-async def test_an_extra_replica_may_differ_while_its_shard_is_as_good_as_the_others(lacks, lacking, expected):
-    assert await blamed("d", **{"without_aof": "", lacks: lacking}, roles=EXTRA_REPLICA) == expected
+async def test_an_extra_replica_may_differ_while_its_shard_is_as_good_as_the_others(lacking, expected):
+    assert await blamed("d", lacking, roles=EXTRA_REPLICA) == expected
 
 
 @pytest.mark.parametrize("roles", [SHARDS, EXTRA_REPLICA, ONE_SHARD])
@@ -97,9 +106,10 @@ async def test_a_lost_password_is_suspected_in_any_shard(roles):
     assert await blamed("d", "", roles=roles, opened="d") == "d"
 
 
-@pytest.mark.parametrize("roles", [SHARDS, ONE_SHARD])
-async def test_a_smaller_maxmemory_is_suspected_too(roles):
+@pytest.mark.parametrize("roles", [SHARDS, EXTRA_REPLICA, ONE_SHARD])
+async def test_a_smaller_maxmemory_is_suspected_unless_the_replica_is_barred(roles):
     assert await blamed("d", "", roles=roles, small="d") == "d"
+    assert await blamed("d", "", roles=roles, small="d", barred="d") == ""
 
 
 def test_a_node_that_has_rejoined_with_a_new_id_counts_if_it_is_known_to_be_done():

@@ -87,7 +87,7 @@ async def test_a_lost_user_can_be_accepted_unless_replicas_log_in_as_it():
     await restart_replicas("a", acceptance=acceptance)
     assert ([problem.node for problem in acceptance.warnings], acceptance.lost_users) == (["d", "e"], {"app"})
     with pytest.raises(NodeFailed, match="the user app, which replicas are using") as error:
-        await restart_replicas("a", acceptance=acceptance, replica_user="app")
+        await restart_replicas("", acceptance=acceptance, replica_user="app")
     assert "'Change a setting'" in error.value.problems[0].advice
 
 

@@ -27,7 +27,7 @@ class Shards(Fleet):
         super().__init__("abcd")
         for epoch, node in enumerate(self.nodes.values(), 1):
             node.knows, node.epoch = set(self.nodes), epoch
-            node.config["save"] = ""
+            node.config |= {"save": "", "masterauth": ""}
         self.nodes["a"].slots, self.nodes["b"].slots = {0, 8191}, {8192, 16383}  # the ends of their ranges
         self.nodes["c"].primary, self.nodes["d"].primary = "a", "b"
         self.with_aof = set()

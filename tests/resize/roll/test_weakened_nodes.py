@@ -11,7 +11,7 @@ from tests.core.safety.test_fitness import CLOSED, OPEN, setup, with_config
 AOF = {"appendonly": "yes", "save": ""}
 RDB = {"appendonly": "no", "save": "900 1"}
 NEITHER = {"appendonly": "no", "save": ""}
-PRIMARY = setup("a", limit=100)
+PRIMARY = with_config(setup("a", limit=100), masterauth="")
 
 
 def weakened(before, after, primary=PRIMARY):

@@ -147,6 +147,21 @@ def test_accepting_a_lost_user_finishes_the_roll(scene, resumed):
     assert unit.restarted == scene.names[::-1]
 
 
+@pytest.mark.about("clusterboot")
+def test_accepting_lost_users_does_not_cover_one_that_the_replica_never_had(scene):
+    scene.start(2)
+    scene.edit(replicas=1)
+    run("up", FILE)
+    scene.servers.restart(1)
+    scene.nodes.ok(0, "ACL", "SETUSER", *APP)
+    log_in(scene)
+    unit = Unit(scene.nodes)
+    with unit.working():
+        assert run("roll", FILE, "--accept", "user-lost", *JSON, *unit.command, exit=5).codes() == [
+            "user-missing"
+        ]
+
+
 @pytest.mark.about("growing")
 def test_the_only_replica_is_promoted_although_barred_and_can_hand_back(scene):
     scene.options[1] = ["--cluster-replica-no-failover", "yes"]

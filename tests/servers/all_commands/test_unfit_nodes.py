@@ -149,6 +149,29 @@ def test_too_little_memory_cannot_be_accepted_for_a_node_that_cannot_evict(start
     )
 
 
+@pytest.mark.about("moving")
+@pytest.mark.parametrize("expiring", ["big", "small"])
+def test_a_volatile_cache_shrinks_only_if_its_keys_with_a_ttl_make_enough_room(start, server_kind, expiring):
+    cache = ("--maxmemory", "20mb", "--maxmemory-policy", "volatile-lru")
+    nodes = start(2, kind=server_kind, node_timeout=1000, extra=cache, slowlog=False)
+    nodes.ready_up(layout(nodes, "0-8191", "8192-16383"))
+    commands = []
+    for size, value, count in (("big", "x" * 30_000, 700), ("small", "x", 2000)):
+        ttl = ("EX", 3600) if size == expiring else ()
+        commands += [("SET", b"\xff%s:%d" % (size.encode(), number), value, *ttl) for number in range(count)]
+    for address in nodes.addresses:
+        with Connection(address) as connection:
+            connection.call_all(commands)
+    file = nodes.file(nodes=nodes.addresses[:1], retire=nodes.addresses[1:])
+    flags = ("--rebalance", "--accept", "too-little-memory", "-o", "json")
+    if expiring == "small":
+        assert nodes.up(file, *flags, exit=3).codes() == ["too-little-memory"]
+    else:
+        nodes.up(file, *flags)
+        assert 2000 < nodes.ok(0, "DBSIZE") < 2700
+    assert nodes.ok(0, "SET", "b", "it takes writes") == "OK"
+
+
 def test_the_api_accepts_the_same_codes(start, server_kind):
     nodes, _ = full_shard(start, server_kind)
     nodes.ok(1, "CONFIG", "SET", "maxmemory", "12mb")
