@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import replace
+from shlex import quote
 
 from clusterboot import errors
 from clusterboot.base.command_lines import REBALANCE, UP
@@ -45,7 +46,7 @@ async def wait_until_ready(request: RollRequest) -> UpResult:
     if preview.plan.steps or needs_rebalance:
         message = "the cluster does not match the topology, so no node will be restarted until it does."
         command = REBALANCE if needs_rebalance else UP
-        command += "".join(f" --accept {code}" for code in sorted(request.acceptance.codes))
+        command += "".join(f" --accept {quote(code)}" for code in sorted(request.acceptance.codes))
         hint = f"run '{command}' first"
         raise Refused.of("not-as-written", message, hint=hint)
     result = preview

@@ -23,7 +23,7 @@ from clusterboot.core.safety.fitness import (
     open_user_risk,
     opened_users,
 )
-from clusterboot.errors import Problem, node_problem
+from clusterboot.errors import node_problem
 from clusterboot.topology import Topology
 
 
@@ -40,7 +40,9 @@ def opened_risks(node: Setup, models: Sequence[Setup], primary: View, topology: 
     for user in opened_users(node, models, topology):
         # Name no command. One that dropped only the password would leave the other nodes' rules open.
         hint = f"restore that user's password and rules in the config or ACL files, and restart {name} again"
-        problem = _problem("user-open", name, open_phrase(user), hint)
+        problem = node_problem(
+            "user-open", f"since its restart, {name} {open_phrase(user)}.", name, hint=hint
+        )
         yield open_user_risk(problem, user, future_replica=primary if node.view.me.is_replica else None)
 
 
@@ -53,7 +55,8 @@ def shrunk_risks(node: View, primary: View, *former: View) -> Iterator[Risk]:
         repair = full_sync_repair(shortage.primary_limit)
     else:
         repair = _set_again(node.name, f"maxmemory {shortage.primary_limit}")
-    yield Risk(_problem("too-little-memory", node.name, shortage.phrase, repair), shortage.cost)
+    message = f"since its restart, {node.name} {shortage.phrase}."
+    yield Risk(node_problem("too-little-memory", message, node.name, hint=repair), shortage.cost)
 
 
 def lost_persistence_risks(node: Setup, model: Setup) -> Iterator[Risk]:
@@ -70,13 +73,10 @@ def lost_persistence_risks(node: Setup, model: Setup) -> Iterator[Risk]:
         phrase = "has no save points (save)"
         repair = _set_again(name, f"save {quote_argument(model.known_settings['save'])}")
     lost = "the writes since the last save" if node.durability else "all keys"
-    yield Risk(_problem("weaker-after-restart", name, phrase, repair), f"a power cut can lose {lost}")
+    problem = node_problem("weaker-after-restart", f"since its restart, {name} {phrase}.", name, hint=repair)
+    yield Risk(problem, f"a power cut can lose {lost}")
 
 
 def _set_again(name: str, setting: str) -> str:
     # A node that gets appendonly only from its config file starts from an old AOF, or empty.
     return f"run '{call_line([name], f'CONFIG SET {setting}')}', and only then add that to the config files"
-
-
-def _problem(code: str, name: str, phrase: str, hint: str) -> Problem:
-    return node_problem(code, f"since its restart, {name} {phrase}.", name, hint=hint)
