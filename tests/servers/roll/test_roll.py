@@ -345,7 +345,8 @@ def test_a_roll_resumes_after_a_refusal_and_ends_on_the_node_with_the_aof(start:
         unit.restart = two.servers.restart
         [resume] = [line for line in problem["hint"].splitlines() if "--since" in line]
         since = re.search(r"--since (\S+)", resume)[1]
-        run("roll", file, "--since", since, *unit.command)
+        # No other shard shows that the replica never had an AOF.
+        run("roll", file, "--since", since, "--accept", "weaker-after-restart", *unit.command)
     assert unit.restarted == two.addresses[::-1], "each node has restarted once"
     assert two.ok(0, "ROLE")[0] == "master"
 
