@@ -25,6 +25,7 @@ from clusterboot.local.settings import Setting, merge_settings, unquote
 
 CONFIG = "server.conf"
 LOG = "log"
+NODES_CONF = "nodes.conf"
 PIDFILE = "server.pid"
 # A fault writes this file after it has saved all of a server's keys to the RDB file. The file holds the
 # server's replication ID and offset, and is removed when the server runs again (see `own_servers`).
@@ -109,7 +110,7 @@ class Server:
         else:
             fixed = {"port": str(self.port)}
         fixed |= {"dir": ".", "pidfile": PIDFILE, "daemonize": "no"}
-        fixed |= {"cluster-enabled": "yes", "cluster-config-file": "nodes.conf"}
+        fixed |= {"cluster-enabled": "yes", "cluster-config-file": NODES_CONF}
         _, bus_port = self.ports
         if bus_port != self.port + BUS_OFFSET:
             fixed["cluster-port"] = str(bus_port)
@@ -173,7 +174,7 @@ def prepare_restart(directory: Path) -> None:
     # loads that epoch as its own. CLUSTER FAILOVER TAKEOVER would then get no new epoch, and the nodes would
     # never agree (clusterBumpConfigEpochWithoutConsensus).
     with suppress(OSError):
-        nodes_file = directory / "nodes.conf"
+        nodes_file = directory / NODES_CONF
         new_file = directory / "nodes.new"
         old_text = nodes_file.read_bytes()
         new_text, match_count = re.subn(_REPLICA_WITH_EPOCH, rb"\1 0", old_text)  # set the epoch to 0

@@ -5,8 +5,8 @@
         await cluster.form()                                       # they form a cluster that is Ready
         print(cluster.url)
 
-The servers are started before the slow Python imports, which saves time. A node reports cluster_state:fail
-for its first two seconds (CLUSTER_WRITABLE_DELAY), and the imports run during that delay.
+The servers are started before the slow Python imports, so that both happen at the same time. `head_start`
+spares the primaries their delay after a start.
 
 The cluster's shape comes from a number of primaries and replicas, or from a topology file. A file provides
 names, roles, slots, replicas, zones and `servers`, and the layout is the one that 'clusterboot plan' shows.
@@ -55,6 +55,7 @@ from clusterboot.local.server import (
     is_listening,
 )
 from clusterboot.local.settings import Setting, merge_settings
+from clusterboot.testing.head_start import head_start, nodes_for_head_start, start_as_replica
 from clusterboot.testing.ports import HOST, PORTS, claim, claim_free_ports
 from clusterboot.testing.security import SecurityOptions, choose_password, install_certificates
 from clusterboot.topology import MAX_NODES, RESERVED_SETTINGS, Auth, Credential, Node, Tls, Topology
@@ -197,6 +198,7 @@ class ThrowawayCluster:
     password: str | None = None
     tls: Tls | None = None  # how clients connect
     _servers: list[Server] = field(default_factory=list)
+    _head_start: set[int] = field(default_factory=set)  # the positions of the servers that get one
     _claims: ExitStack = field(default_factory=ExitStack)  # on the ports
 
     def __enter__(self) -> ThrowawayCluster:
@@ -219,8 +221,11 @@ class ThrowawayCluster:
     def _start_servers(self, ports: Sequence[int]) -> None:
         self._servers = [self._new_server(port) for port in ports]
         check_supported(self.binary, self._servers)
-        if self.first_port is not None:  # otherwise, `claim_free_ports` has already checked the ports
-            check_ports(self._servers)
+        if self.first_port is None:
+            # Only here, because clients may already be waiting for ports that the user has chosen.
+            self._head_start = nodes_for_head_start(self.topology, self.binary, self.settings)
+        else:
+            check_ports(self._servers)  # `claim_free_ports` does that for the ports that it chooses
         if self.security.uses_tls:
             self.tls = install_certificates(self.security, self.settings, self.directory)
         for index, server in enumerate(self._servers):
@@ -353,13 +358,22 @@ class ThrowawayCluster:
         The time limit counts from when the servers started. `on_exchange` is called for each command to a
         node. Raises the same errors as `up`.
         """
-        from clusterboot.core.status import status
         from clusterboot.wire.client import Fleet
 
         fleet = Fleet(self.real_topology, lambda node: (None, self.password), on_exchange=on_exchange)
         try:
-            self.result = await self._up(fleet, self._deadline)
+            async with head_start(fleet, self.real_topology, self.binary, self._head_start):
+                self.result = await self._up_in_time(fleet)
+        finally:
+            await fleet.close()
+        return self.result
+
+    async def _up_in_time(self, fleet: Asker) -> UpResult:
+        try:
+            return await self._up(fleet, self._deadline)
         except OutOfTime as error:
+            from clusterboot.core.status import status
+
             # On a busy machine, it may be only this process that was late.
             last_look = await status(self.real_topology, fleet, _LAST_LOOK_SECONDS)
             if not last_look.ready:
@@ -368,19 +382,21 @@ class ThrowawayCluster:
                 headline, *reasons = error.problems
                 raise OutOfTime(headline.with_hint(hint), *reasons) from None
             # Run `up` again for its result, and to revert any setting that is still lowered.
-            self.result = await self._up(fleet, Deadline(max(self.seconds, _DEFAULT_SECONDS)))
-        finally:
-            await fleet.close()
-        return self.result
+            return await self._up(fleet, Deadline(max(self.seconds, _DEFAULT_SECONDS)))
 
     async def _up(self, fleet: Asker, deadline: Deadline) -> UpResult:
         from clusterboot.core.up.up import UpRequest, up
 
         # The request has no `helper`, the process that would revert lowered settings if this process were
         # killed. In that case, the guardian stops the servers anyway.
-        topology = self.real_topology
         request = UpRequest(
-            topology, fleet, report=lambda _: None, deadline=deadline, boost=topology.boost, local=True
+            self.real_topology,
+            fleet,
+            report=lambda _: None,
+            deadline=deadline,
+            boost=self.real_topology.boost,
+            local=True,
+            no_clients=bool(self._head_start),
         )
         return await up(request)
 
@@ -392,6 +408,7 @@ class ThrowawayCluster:
         from clusterboot.local.own_servers import own_servers
 
         self._deadline = Deadline(self.seconds)
+        self._head_start = set()  # the clients of earlier tests know these ports
         servers = own_servers(self.file, self.real_topology, self.credentials)
         own_by_server = dict(zip(self._servers, servers.values(), strict=True))
 
@@ -482,6 +499,8 @@ class ThrowawayCluster:
     def _start(self, index: int, server: Server) -> None:
         self._servers[index] = server
         server.write_config()
+        if index in self._head_start:
+            start_as_replica(server)
         self.guardian.send("start", server.port)
 
     def _start_on_another_port(self, index: int) -> None:

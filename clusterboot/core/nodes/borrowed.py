@@ -437,7 +437,7 @@ def no_boost_reason(topology: Topology, views: Views, *, wanted: bool, replicas:
     """
     if not wanted or not topology.boost:
         return "turned off"
-    serving = [name for name, view in views.items() if view.state_ok or view.key_count]
+    serving = [name for name, view in views.items() if view.is_live or view.key_count]
     if serving:
         owners = [name for name in serving if views[name].me.slots]
         example = owners[0] if owners else serving[0]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections import defaultdict
 from collections.abc import Collection, Container, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Literal, NamedTuple, TypeVar
 
@@ -164,6 +164,7 @@ class View:
     overdue_pongs: frozenset[str] = frozenset()
     # Of those, the ones whose clients it sends to an address that accepts no connection.
     misdirected: frozenset[str] = frozenset()
+    no_clients: bool = False  # whether it is certain that no client knows of it yet (`up/request`)
 
     @property
     def key_count(self) -> int:
@@ -194,6 +195,11 @@ class View:
     def state_ok(self) -> bool:
         """Whether it serves clients: `cluster_state:ok`."""
         return self.cluster.get("cluster_state") == "ok"
+
+    @property
+    def is_live(self) -> bool:
+        """Whether an application may be using it right now."""
+        return self.state_ok and not self.no_clients
 
     @property
     def is_standalone(self) -> bool:
@@ -482,6 +488,10 @@ class Views(dict[str, View]):
     def with_views(self, newer: Mapping[str, View]) -> Views:
         """Return a copy of these views, updated with the `newer` views."""
         return Views({**self, **newer})
+
+    def without_clients(self) -> Views:
+        """Return a copy of these views in which no node counts as live."""
+        return Views({name: replace(view, no_clients=True) for name, view in self.items()})
 
     def only(self, names: Container[str]) -> Views:
         """Return the views of the nodes in `names`."""

@@ -378,7 +378,7 @@ def _epoch_steps(target: Placement, views: Views | None) -> Iterable[SetEpoch]:
     does. The command is the only trace that tells its start from a member's restart (`observe/survey`).
     """
     views = views or Views()
-    is_serving = any(view.state_ok and view.me.slots for view in views.values())
+    is_serving = any(view.is_live and view.me.slots for view in views.values())
     used_epochs = {view.me.epoch for view in views.values()}
     owner_ids = {view.id for view in views.values() if view.me.slots}
     owner_ids |= {line.id for lines in views.outside_lines.values() for line in lines.values() if line.slots}

@@ -41,7 +41,7 @@ def joining_nodes(views: Views) -> frozenset[str]:
     Such a node has no slots. It knows only itself, or it knows fewer nodes than every serving primary does. A
     killed run may have left the node at any point between its first MEET and its last link.
     """
-    peer_counts = [len(view.peers) for view in views.values() if view.state_ok and view.me.slots]
+    peer_counts = [len(view.peers) for view in views.values() if view.is_live and view.me.slots]
     if not peer_counts:
         return frozenset()
     fewest_peers = min(peer_counts)

@@ -32,7 +32,7 @@ def find_new_primaries(run: Run, goal: Goal) -> list[View]:
     allowed = run.rebalance.has_stages and run.request.boost and run.topology.boost
     if not allowed:
         return []
-    serving = [view for view in goal.views.values() if view.state_ok and view.me.slots]
+    serving = [view for view in goal.views.values() if view.is_live and view.me.slots]
     if len(serving) < _MIN_SERVING_PRIMARIES:
         return []
     primaries = []

@@ -43,6 +43,8 @@ class UpRequest:
     `helper`: the process that reverts settings if this run is killed. Without it, the next run reverts them.
     `local`: clusterboot runs the servers itself. The run then waits longer for CLUSTER SLOTS to list the
         replicas.
+    `no_clients`: the caller has just created the servers, and no client can know of them yet. They do not
+        count as live, even if their state is ok.
     `take_over`: the nodes that the user declared permanently lost.
     `warnings`: warnings to report before anything else.
     `save_value`: saves a key's conflicting value to a file before the value is deleted.
@@ -66,6 +68,7 @@ class UpRequest:
     mesh_only: bool = False
     boost: bool = True
     local: bool = False
+    no_clients: bool = False
     take_over: tuple[str, ...] = ()
     warnings: tuple[Problem, ...] = ()
     save_value: SaveValue | None = None

@@ -272,6 +272,8 @@ async def poll_goal(run: Run, *, stuck: bool = False) -> Goal:
 
 def goal_for(run: Run, views: Views, seen_before: Collection[Problem] = ()) -> Goal:
     """Return this run's goal for `views`. `seen_before` has the previous look's unconfirmed refusals."""
+    if run.request.no_clients:
+        views = views.without_clients()
     return examine(
         run.topology,
         views,

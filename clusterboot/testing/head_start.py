@@ -1,0 +1,96 @@
+"""Lets the primaries of a throwaway cluster skip the two seconds in which a new primary rejects clients.
+
+That delay protects a primary that has rebooted. It applies only to a primary whose state is "fail"
+(CLUSTER_WRITABLE_DELAY in clusterUpdateState). So each future primary starts as the replica of an imaginary
+cluster, and its state is "ok" at once. One transaction then resets the node and gives it its slots, and the
+server has no chance to find fault with it in between. It stays "ok" while it meets the other nodes, because
+it does not require all slots to be covered until the cluster is Ready.
+
+If a node drops to "fail" anyway, it waits out the delay like any other. All this is only for servers that no
+client can know of yet, because they claim to be "ok" too early.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Collection, Iterable, Sequence
+from contextlib import asynccontextmanager
+
+from clusterboot.core.control.act import command_for
+from clusterboot.core.nodes.untested import is_untested
+from clusterboot.core.nodes.views import view_of_version
+from clusterboot.core.plan.placement import place_nodes
+from clusterboot.core.plan.steps import AddSlots, SetEpoch, plan_steps
+from clusterboot.local.binary import Binary
+from clusterboot.local.server import NODES_CONF, Server
+from clusterboot.local.settings import Setting
+from clusterboot.topology import Topology
+from clusterboot.wire.ask import Asker, ask_atomically, ask_or_raise
+from clusterboot.wire.replies import Command, Rejected, parse_config
+
+# No node has an address, so the server connects to nothing. Its primary has the flag noaddr, which keeps it
+# from starting to replicate. Valkey counts such a node as failed, so the slots belong to a third node.
+_IMAGINARY_CLUSTER = f"""\
+{"1" * 40} :0@0 myself,slave {"2" * 40} 0 0 0 connected
+{"2" * 40} :0@0 master,noaddr - 0 0 0 disconnected
+{"3" * 40} :0@0 master - 0 0 0 disconnected 0-16383
+vars currentEpoch 0 lastVoteEpoch 0
+"""
+_RESET: Command = ("CLUSTER", "RESET", "HARD")
+# The settings until the cluster is Ready. With save points, Valkey 9 would write an RDB file in the reset.
+_SETTINGS = {"cluster-require-full-coverage": "no", "save": ""}
+# These may take away a command that is needed here.
+_RISKY_SETTINGS = {"rename-command", "include"}
+
+
+def nodes_for_head_start(topology: Topology, binary: Binary, settings: Iterable[Setting]) -> set[int]:
+    """Return the positions in `topology` of the nodes that get slots. If in doubt, return none."""
+    if topology.slots == "none" or not topology.boost:
+        return set()
+    if not binary.version or binary.is_redis_before(6, 2):
+        return set()
+    if is_untested(view_of_version(binary.kind, binary.version)):
+        return set()
+    # With --set, a name may contain a space. The server reads its first word.
+    if any(name.split()[0].lower() in _RISKY_SETTINGS for name, _ in settings):
+        return set()
+    places = place_nodes(topology).places
+    return {index for index, node in enumerate(topology.nodes) if places[node.name].slots}
+
+
+def start_as_replica(server: Server) -> None:
+    """Write the nodes.conf with which a server is to start. Raises OSError."""
+    (server.directory / NODES_CONF).write_text(_IMAGINARY_CLUSTER)
+
+
+@asynccontextmanager
+async def head_start(
+    fleet: Asker, topology: Topology, binary: Binary, positions: Collection[int]
+) -> AsyncIterator[None]:
+    """Turn the nodes at `positions` into primaries, and restore their settings after the block has run `up`.
+
+    Raises NodeFailed. After an error, nothing is restored, because the servers are about to be removed.
+    """
+    views = dict.fromkeys(topology.names, view_of_version(binary.kind, binary.version))
+    commands: dict[str, list[Command]] = {topology.names[index]: [] for index in positions}
+    for step in plan_steps(topology, place_nodes(topology)).steps:
+        if isinstance(step, SetEpoch | AddSlots) and step.node in commands:
+            commands[step.node].append(command_for(step, views))
+    originals = await asyncio.gather(*(_make_primary(fleet, name, commands[name]) for name in commands))
+    yield
+    restoring = zip(commands, originals, strict=True)
+    await asyncio.gather(*(ask_or_raise(fleet, name, *_config_sets(values)) for name, values in restoring))
+
+
+async def _make_primary(fleet: Asker, name: str, steps: Sequence[Command]) -> dict[str, str]:
+    """Reset a node and run its `steps`. Return the original values of the settings that may have changed."""
+    original = parse_config(*await fleet.ask(name, *(("CONFIG", "GET", setting) for setting in _SETTINGS)))
+    temporary = {setting: _SETTINGS[setting] for setting in original}
+    replies = await ask_atomically(fleet, name, *_config_sets(temporary), _RESET, *steps)
+    if any(isinstance(reply, Rejected) for reply in replies):
+        await fleet.ask(name, _RESET)  # `up` then finds a fresh node, and explains any error that remains
+    return original
+
+
+def _config_sets(values: dict[str, str]) -> list[Command]:
+    return [("CONFIG", "SET", setting, value) for setting, value in values.items()]
