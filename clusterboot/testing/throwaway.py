@@ -21,6 +21,7 @@ from collections.abc import Iterable, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import KW_ONLY, dataclass, field, replace
 from functools import cached_property
+from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING
 from urllib.parse import quote
@@ -55,7 +56,6 @@ from clusterboot.local.server import (
     is_listening,
 )
 from clusterboot.local.settings import Setting, merge_settings
-from clusterboot.testing.head_start import head_start, nodes_for_head_start, start_as_replica
 from clusterboot.testing.ports import HOST, PORTS, claim, claim_free_ports
 from clusterboot.testing.security import SecurityOptions, choose_password, install_certificates
 from clusterboot.topology import MAX_NODES, RESERVED_SETTINGS, Auth, Credential, Node, Tls, Topology
@@ -222,6 +222,8 @@ class ThrowawayCluster:
         self._servers = [self._new_server(port) for port in ports]
         check_supported(self.binary, self._servers)
         if self.first_port is None:
+            from clusterboot.testing.head_start import nodes_for_head_start
+
             # Only here, because clients may already be waiting for ports that the user has chosen.
             self._head_start = nodes_for_head_start(self.topology, self.binary, self.settings)
         else:
@@ -316,6 +318,7 @@ class ThrowawayCluster:
         Raises NodeFailed if a server dies. Raises OutOfTime once `seconds` have passed since the
         servers were started.
         """
+        import_module("clusterboot.wire.client")  # `form` needs it, and the servers take as long to start
         has_random_ports = self.first_port is None
         retries_left = _RETRIES_PER_SERVER * len(self._servers) if has_random_ports else 0
 
@@ -358,6 +361,7 @@ class ThrowawayCluster:
         The time limit counts from when the servers started. `on_exchange` is called for each command to a
         node. Raises the same errors as `up`.
         """
+        from clusterboot.testing.head_start import head_start
         from clusterboot.wire.client import Fleet
 
         fleet = Fleet(self.real_topology, lambda node: (None, self.password), on_exchange=on_exchange)
@@ -500,6 +504,8 @@ class ThrowawayCluster:
         self._servers[index] = server
         server.write_config()
         if index in self._head_start:
+            from clusterboot.testing.head_start import start_as_replica
+
             start_as_replica(server)
         self.guardian.send("start", server.port)
 

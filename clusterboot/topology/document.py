@@ -13,13 +13,13 @@ from __future__ import annotations
 
 import json
 import re
-from math import isfinite
-from typing import Any, Final
+from typing import Any
 
 import yaml
 
 from clusterboot.topology.excerpts import Span, span_of_index, span_of_mark
 from clusterboot.topology.file_problems import Problems
+from clusterboot.topology.scalars import EMPTY, INVALID, plain_value
 
 MAX_BYTES = 1024 * 1024
 MAX_DEPTH = 32
@@ -30,23 +30,8 @@ _TAG_PREFIX = "tag:yaml.org,2002:"
 _SCALAR_TAGS = (None, "!", _TAG_PREFIX + "str")
 _COLLECTION_TAGS = (None, "!", _TAG_PREFIX + "map", _TAG_PREFIX + "seq")
 
-EMPTY: Final = object()
-"""A key or an entry without a value (YAML's null)."""
-INVALID: Final = object()
-"""A value whose problem has already been reported."""
-
 # Everything outside the printable set of YAML 1.1 and 1.2 (c-printable).
 _CONTROL_CHARACTER = re.compile("[^\t\n\r\x20-\x7e\x85\xa0-\ud7ff\ue000-\ufffd\U00010000-\U0010ffff]")
-# Numbers and booleans follow YAML 1.2, except that yes/no/on/off are booleans, as in 1.1. Numbers that the
-# two versions read differently (octal, 7_001, 12:30) remain text, so that a port is never misread.
-_INT = re.compile(r"[-+]?(?:0|[1-9][0-9]{0,17})")
-_FLOAT = re.compile(r"[-+]?(?:\.[0-9]+|(?:0|[1-9][0-9]*)(?:\.[0-9]*)?)(?:[eE][-+]?[0-9]{1,4})?")
-_YAML_KEYWORDS: dict[str, object] = {
-    # Each row has all spellings of one value.
-    **dict.fromkeys(("", "~", "null", "Null", "NULL"), EMPTY),
-    **dict.fromkeys(("true", "True", "TRUE", "yes", "Yes", "YES", "on", "On", "ON"), True),
-    **dict.fromkeys(("false", "False", "FALSE", "no", "No", "NO", "off", "Off", "OFF"), False),
-}
 _Value = tuple[Any, Span]
 # The size of an undefined anchor, or of one whose value is still being read. Any other size is at least 1.
 _NO_SIZE = 0
@@ -230,12 +215,3 @@ class _Parser:
         if self._value_count > MAX_VALUES:
             message = f"the file has more than {MAX_VALUES:,} values once all aliases are expanded"
             self._problems.fail("topology-too-many-values", message, span)
-
-
-def plain_value(text: str) -> object:
-    """Return what an unquoted scalar looks like: a boolean, a finite number, text, or EMPTY for null."""
-    if text in _YAML_KEYWORDS:
-        return _YAML_KEYWORDS[text]
-    if _INT.fullmatch(text):
-        return int(text)
-    return float(text) if _FLOAT.fullmatch(text) and isfinite(float(text)) else text

@@ -9,10 +9,10 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from clusterboot.topology.address import AddressError
-from clusterboot.topology.document import INVALID, plain_value
 from clusterboot.topology.excerpts import Span
 from clusterboot.topology.keys import MEMBERS, MODERN_TERMS, NODES, SECTIONS, TOPOLOGY, Schema, Spec
 from clusterboot.topology.model import MAX_NODES
+from clusterboot.topology.scalars import INVALID, plain_value
 
 KeyPath = tuple[str | int, ...]
 """The keys and list indexes that lead to a value."""

@@ -11,11 +11,12 @@ from itertools import islice
 from typing import Any
 
 from clusterboot.topology.address import MAX_LENGTH, AddressError, parse
-from clusterboot.topology.document import EMPTY, plain_value, read_yaml
+from clusterboot.topology.document import read_yaml
 from clusterboot.topology.excerpts import Span, is_showable
 from clusterboot.topology.file_problems import Problems
 from clusterboot.topology.keys import SECTIONS
 from clusterboot.topology.reader import KeyPath, read_values, typed_value
+from clusterboot.topology.scalars import EMPTY, plain_value
 from clusterboot.topology.writer import format_mapping, format_value
 
 _MAX_LINES = 100

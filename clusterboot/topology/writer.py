@@ -12,8 +12,8 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from clusterboot.base.addresses import Endpoint
 from clusterboot.base.slots import NO_SLOTS
-from clusterboot.topology.document import EMPTY, INVALID, plain_value
 from clusterboot.topology.model import Auth, Node, Tls, Topology, implied_shard_count
+from clusterboot.topology.scalars import EMPTY, INVALID, plain_value
 
 _KEYS_TIP = "For all keys, run 'clusterboot schema'. For editor validation, see 'clusterboot schema --help'."
 _PRIMARIES_COMMENT = "# primaries: {count}  # if set, --rebalance changes the number of primaries to match"

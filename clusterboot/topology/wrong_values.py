@@ -11,7 +11,6 @@ from clusterboot.base.passwords import may_be_secret
 from clusterboot.base.slots import SLOT_COUNT
 from clusterboot.base.wording import join_words
 from clusterboot.topology import keys
-from clusterboot.topology.document import EMPTY, plain_value
 from clusterboot.topology.excerpts import (
     Span,
     excerpt,
@@ -25,6 +24,7 @@ from clusterboot.topology.keys import MODERN_TERMS, SECTIONS
 from clusterboot.topology.model import MAX_NODES
 from clusterboot.topology.reader import MISSING, UNKNOWN, KeyPath, Violation, is_valid
 from clusterboot.topology.rewrite import rewrite_hint, translate_node_key
+from clusterboot.topology.scalars import EMPTY, plain_value
 from clusterboot.topology.typos import closest_match, to_ascii
 from clusterboot.topology.writer import format_value
 
