@@ -13,14 +13,14 @@ client can know of yet, because they claim to be "ok" too early.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Collection, Iterable, Sequence
+from collections.abc import AsyncIterator, Collection, Iterable
 from contextlib import asynccontextmanager
 
 from clusterboot.core.control.act import command_for
 from clusterboot.core.nodes.untested import is_untested
 from clusterboot.core.nodes.views import view_of_version
 from clusterboot.core.plan.placement import place_nodes
-from clusterboot.core.plan.steps import AddSlots, SetEpoch, plan_steps
+from clusterboot.core.plan.steps import AddSlots, Plan, SetEpoch, plan_steps
 from clusterboot.local.binary import Binary
 from clusterboot.local.server import NODES_CONF, Server
 from clusterboot.local.settings import Setting
@@ -37,8 +37,12 @@ _IMAGINARY_CLUSTER = f"""\
 vars currentEpoch 0 lastVoteEpoch 0
 """
 _RESET: Command = ("CLUSTER", "RESET", "HARD")
-# The settings until the cluster is Ready. With save points, Valkey 9 would write an RDB file in the reset.
-_SETTINGS = {"cluster-require-full-coverage": "no", "save": ""}
+# The settings of all nodes until the cluster is Ready.
+_SETTINGS = {
+    "cluster-require-full-coverage": "no",
+    "save": "",  # otherwise Valkey 9 writes an RDB file in the reset
+    "hz": "19",  # the servers round their 100 ms between rounds of gossip down to one tick, which is 52 ms
+}
 # These may take away a command that is needed here.
 _RISKY_SETTINGS = {"rename-command", "include"}
 
@@ -67,30 +71,37 @@ def start_as_replica(server: Server) -> None:
 async def head_start(
     fleet: Asker, topology: Topology, binary: Binary, positions: Collection[int]
 ) -> AsyncIterator[None]:
-    """Turn the nodes at `positions` into primaries, and restore their settings after the block has run `up`.
+    """Turn the nodes at `positions` into primaries, and restore all settings after the block has run `up`.
 
     Raises NodeFailed. After an error, nothing is restored, because the servers are about to be removed.
     """
-    views = dict.fromkeys(topology.names, view_of_version(binary.kind, binary.version))
-    commands: dict[str, list[Command]] = {topology.names[index]: [] for index in positions}
-    for step in plan_steps(topology, place_nodes(topology)).steps:
-        if isinstance(step, SetEpoch | AddSlots) and step.node in commands:
-            commands[step.node].append(command_for(step, views))
-    originals = await asyncio.gather(*(_make_primary(fleet, name, commands[name]) for name in commands))
+    names = topology.names if positions else ()
+    originals = await asyncio.gather(*(_change_settings(fleet, name) for name in names))
+    plan = plan_steps(topology, place_nodes(topology))
+    await asyncio.gather(*(_make_primary(fleet, names[index], plan, binary) for index in positions))
     yield
-    restoring = zip(commands, originals, strict=True)
+    restoring = zip(names, originals, strict=True)
     await asyncio.gather(*(ask_or_raise(fleet, name, *_config_sets(values)) for name, values in restoring))
 
 
-async def _make_primary(fleet: Asker, name: str, steps: Sequence[Command]) -> dict[str, str]:
-    """Reset a node and run its `steps`. Return the original values of the settings that may have changed."""
+async def _change_settings(fleet: Asker, name: str) -> dict[str, str]:
+    """Give a node the `_SETTINGS`. Return the original values of those that it has accepted."""
     original = parse_config(*await fleet.ask(name, *(("CONFIG", "GET", setting) for setting in _SETTINGS)))
-    temporary = {setting: _SETTINGS[setting] for setting in original}
-    replies = await ask_atomically(fleet, name, *_config_sets(temporary), _RESET, *steps)
-    if any(isinstance(reply, Rejected) for reply in replies):
-        await fleet.ask(name, _RESET)  # `up` then finds a fresh node, and explains any error that remains
-    return original
+    wanted = {setting: _SETTINGS[setting] for setting in original}
+    replies = await fleet.ask(name, *_config_sets(wanted))
+    return {
+        setting: original[setting] for setting, reply in zip(wanted, replies, strict=True) if reply == "OK"
+    }
 
 
 def _config_sets(values: dict[str, str]) -> list[Command]:
     return [("CONFIG", "SET", setting, value) for setting, value in values.items()]
+
+
+async def _make_primary(fleet: Asker, name: str, plan: Plan, binary: Binary) -> None:
+    """Reset a node, and give it the epoch and the slots that `up` would give it."""
+    views = {name: view_of_version(binary.kind, binary.version)}
+    steps = [step for step in plan.steps if isinstance(step, SetEpoch | AddSlots) and step.node == name]
+    replies = await ask_atomically(fleet, name, _RESET, *(command_for(step, views) for step in steps))
+    if any(isinstance(reply, Rejected) for reply in replies):
+        await fleet.ask(name, _RESET)  # `up` then finds a fresh node, and explains any error that remains

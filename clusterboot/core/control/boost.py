@@ -133,7 +133,8 @@ class Boost:
             self._reason = reason
             return max(view.node_timeout for view in views.values())
         linking_count = len(views) if linking else 0
-        self._low_values = borrowed.boost_settings(linking_count, tls_link_seconds)
+        no_clients = all(view.no_clients for view in views.values())
+        self._low_values = borrowed.boost_settings(linking_count, tls_link_seconds, no_clients=no_clients)
         timeout_for_links = int(self._low_values[NODE_TIMEOUT])
         timeout_ms = max(timeout_for_links, timeouts.timeout_for_distance(self.fleet.distance))
         self._low_values[NODE_TIMEOUT] = str(timeout_ms)

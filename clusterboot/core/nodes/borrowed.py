@@ -231,9 +231,11 @@ def _is_borrowed(setting: str, config: Settings) -> bool:
     return config.get(setting) == _RUN_VALUES[setting]
 
 
-def boost_settings(node_count: int, tls_link_seconds: float = 0.0) -> dict[str, str]:
+def boost_settings(
+    node_count: int, tls_link_seconds: float = 0.0, *, no_clients: bool = False
+) -> dict[str, str]:
     """Return the settings to lower on `node_count` nodes, without the mark. See `timeouts.first_timeout`."""
-    timeout = first_timeout(node_count, tls_link_seconds)
+    timeout = first_timeout(node_count, tls_link_seconds, no_clients=no_clients)
     return {**_BOOST_VALUES, NODE_TIMEOUT: str(timeout)}
 
 

@@ -23,6 +23,9 @@ NUDGE_SECONDS = 0.15
 
 # Without TLS, up to this many nodes open their links fast enough for a low timeout, unless they are busy.
 FEW_NODES = 80
+# Up to this many new nodes on one machine can afford this timeout, with which they ping at every tick.
+_TINY_CLUSTER = 16
+_TINY_CLUSTER_TIMEOUT_MS = 100 + TIMEOUT_SUFFIX
 # How fast two cores open links.
 _LINKS_PER_MS = 6
 # Large or busy clusters get at least this timeout. Only the cost of TLS leads to a high timeout below it.
@@ -39,11 +42,14 @@ _ROUND_TRIPS_PER_TIMEOUT = 5
 _ALLOWED_SECONDS_PER_TLS_LINK = 0.04
 
 
-def first_timeout(node_count: int, tls_link_seconds: float = 0.0) -> int:
+def first_timeout(node_count: int, tls_link_seconds: float = 0.0, *, no_clients: bool = False) -> int:
     """Return the timeout with which `node_count` nodes start.
 
     `tls_link_seconds` is the time that one core needs for a link, or 0 if the cluster bus does not use TLS.
+    `no_clients` is `UpRequest.no_clients`.
     """
+    if no_clients and not tls_link_seconds and node_count <= _TINY_CLUSTER:
+        return _TINY_CLUSTER_TIMEOUT_MS
     # Allow twice the time that opening all links takes, because they must be open within half of the timeout.
     # Assume that the nodes share two cores. On separate hosts, the higher timeout costs only a few nudges.
     tls_ms = int(1000 * tls_link_seconds * _link_count(node_count))
