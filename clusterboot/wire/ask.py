@@ -79,7 +79,7 @@ class Asker(Protocol):
     async def ask_raw(
         self, name: str, *commands: Command, timeout: float | None = ..., pacing: Pacing | None = ...
     ) -> list[Reply]:
-        """Like `ask`, but faster, for commands or replies that name thousands of keys."""
+        """Like `ask`, but faster, for commands or replies that name thousands of keys or slots."""
 
     async def ask_or_withdraw(self, name: str, command: Command) -> Reply:
         """Like `ask`, but this machine stops resending the command once the caller has given up."""
@@ -121,17 +121,18 @@ class Asker(Protocol):
         """Yield a separate connection to a node for raw bytes, and close it when the block ends."""
 
 
-async def ask_atomically(fleet: Asker, name: str, *commands: Command) -> list[Reply]:
+async def ask_atomically(fleet: Asker, name: str, *commands: Command, raw: bool = False) -> list[Reply]:
     """Send commands to a node in one transaction, so that no other client's command runs in between.
 
     The commands run without a transaction in two cases: the user may not run MULTI, or the node has no memory
-    to queue the commands.
+    to queue the commands. `raw` selects `Asker.ask_raw`.
     """
+    ask = fleet.ask_raw if raw else fleet.ask
     # In a transaction, `replies` only say QUEUED, and the reply to EXEC lists the results.
-    _, *replies, results = await fleet.ask(name, ("MULTI",), *commands, ("EXEC",))
+    _, *replies, results = await ask(name, ("MULTI",), *commands, ("EXEC",))
     is_out_of_memory = any(isinstance(reply, Rejected) and reply.startswith("OOM") for reply in replies)
     if is_out_of_memory:  # the node has discarded the transaction, so send the commands without one
-        return await fleet.ask(name, *commands)
+        return await ask(name, *commands)
     if not isinstance(results, list):
         # The transaction has not run. If the node rejected MULTI, it ran the commands one by one, and
         # `replies` has their real results. If it refused to queue a command, `replies` has that error.
@@ -172,10 +173,14 @@ def as_text(reply: Reply) -> str:
 
 
 async def ask_or_raise(
-    fleet: Asker, name: str, *commands: Command, timeout: float | None = None
+    fleet: Asker, name: str, *commands: Command, timeout: float | None = None, raw: bool = False
 ) -> list[Reply]:
-    """Send commands to a node and return the replies. Raises NodeFailed on an error reply or no reply."""
-    replies = await fleet.ask(name, *commands, timeout=timeout)
+    """Send commands to a node and return the replies. Raises NodeFailed on an error reply or no reply.
+
+    `raw` selects `Asker.ask_raw`.
+    """
+    ask = fleet.ask_raw if raw else fleet.ask
+    replies = await ask(name, *commands, timeout=timeout)
     raise_errors(name, *replies)
     return replies
 

@@ -265,7 +265,7 @@ class Fleet:
     async def ask_raw(
         self, name: str, *commands: Command, timeout: float | None = None, pacing: Pacing | None = None
     ) -> list[Reply]:
-        """Like `ask`, but faster, for commands or replies that name thousands of keys.
+        """Like `ask`, but faster, for commands or replies that name thousands of keys or slots.
 
         It uses the same socket, with `raw_codec` in place of redis-py's encoder and parser.
         """

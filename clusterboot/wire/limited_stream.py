@@ -98,7 +98,7 @@ class LimitedStream:
             self._buffer = BytesIO(await self._receive(_CHUNK_BYTES))
             line += self._buffer.readline()
         if line[:1] == b"*":
-            self._count_elements(int(line[1:]))
+            self.count_elements(int(line[1:]))
         return line
 
     async def readexactly(self, size: int) -> bytes:
@@ -116,7 +116,7 @@ class LimitedStream:
         return string.getvalue()
 
     async def read_at_least(self, size: int) -> bytes:
-        """For `RawCodec`: return `size` bytes, and any that arrived with them. This counts no elements."""
+        """For `RawCodec`: return `size` bytes, and any that arrived with them. It counts the elements."""
         if size > _CHUNK_BYTES:
             return await self.readexactly(size)
         data = self._buffer.read()
@@ -125,7 +125,8 @@ class LimitedStream:
             data += await self._receive(MEGABYTE)
         return data
 
-    def _count_elements(self, length: int) -> None:
+    def count_elements(self, length: int) -> None:
+        """Count a list of this length against the limit."""
         if length < -1:  # -1 is nil
             raise ValueError("a list has a negative length")
         self._elements += max(0, length)

@@ -1,6 +1,7 @@
 """Encodes and parses the requests of `Fleet.ask_raw`, with the parser of the raw connection.
 
-A move lists and measures each of millions of keys. Through redis-py, that would double its time.
+A move lists and measures each of millions of keys, and sends several commands for each slot. Through
+redis-py, that would double its time.
 """
 
 from __future__ import annotations
@@ -31,8 +32,20 @@ class RawCodec:
         """Return the next reply. Raises the same errors as `Connection.receive`."""
         while not self._replies:
             values = self._parser.feed(await self._incoming.read_at_least(self._parser.missing))
-            self._replies += _decode(values)
+            self._replies += self._decode(values)
         return self._replies.popleft()
+
+    def _decode(self, values: list[Nested]) -> list[Reply]:
+        replies: list[Reply] = []
+        for value in values:
+            if isinstance(value, bytes):
+                replies.append(value.decode(errors=KEEP_BYTES))
+            elif isinstance(value, list):
+                self._incoming.count_elements(len(value))
+                replies.append(self._decode(value))
+            else:
+                replies.append(value)
+        return replies
 
 
 def encode_commands(commands: Sequence[Command]) -> bytes:
@@ -50,15 +63,3 @@ def encode_commands(commands: Sequence[Command]) -> bytes:
 @lru_cache(maxsize=256)
 def _template(word_count: int) -> str:
     return f"*{word_count}\r\n" + "$%d\r\n%s\r\n" * word_count
-
-
-def _decode(values: list[Nested]) -> list[Reply]:
-    replies: list[Reply] = []
-    for value in values:
-        if isinstance(value, bytes):
-            replies.append(value.decode(errors=KEEP_BYTES))
-        elif isinstance(value, list):
-            replies.append(_decode(value))
-        else:
-            replies.append(value)
-    return replies

@@ -133,7 +133,7 @@ async def count_keys(fleet: Asker, view: View, slots: Slots) -> dict[int, int]:
     hidden = slots - view.accessible_slots if view.hides_unowned_keys else NO_SLOTS
     for database in used_databases(view):
         for batch in batches(list(slots - hidden), _BATCH_SLOTS):
-            replies = await ask_in_db(fleet, view.name, database, *count_commands(batch))
+            replies = await ask_in_db(fleet, view.name, database, *count_commands(batch), raw=True)
             add(batch, replies)
     # To count the hidden slots, the node must import them from another primary, and any primary will do. If
     # it knows no other primary, skip these slots, because no other node owns them.
@@ -169,7 +169,7 @@ async def visible_counts(fleet: Asker, view: View, slots: Iterable[int]) -> list
     commands = count_commands(slots)
     totals = [0] * len(commands)
     for database in used_databases(view):
-        replies = await ask_or_raise(fleet, view.name, *in_database(database, *commands))
+        replies = await ask_or_raise(fleet, view.name, *in_database(database, *commands), raw=True)
         counts = [reply for reply in replies if isinstance(reply, int)]  # drops the "OK" of each SELECT
         totals = [total + count for total, count in zip(totals, counts, strict=True)]
     return totals
@@ -214,7 +214,7 @@ async def _count_hidden(fleet: Asker, name: str, slots: Iterable[int], source_id
     """
     opening = setslot_commands(slots, "IMPORTING", source_id)
     closing = setslot_commands(slots, "STABLE")
-    replies = await ask_atomically(fleet, name, *opening, *count_commands(slots), *closing)
+    replies = await ask_atomically(fleet, name, *opening, *count_commands(slots), *closing, raw=True)
     # Ignore errors about slots that are in an atomic move. The keys that such a move has delivered so far
     # need not be counted, because they are deleted if the move fails.
     raise_errors(name, *replies, ignore="atomic slot migration")

@@ -58,7 +58,7 @@ async def primaries_in_doubt(fleet: Asker, views: Iterable[View]) -> list[View]:
 
 async def _owns_all_keys(fleet: Asker, name: str) -> bool:
     """Whether the keys in a node's own slots add up to its total. False if it rejects a command."""
-    keyspace, stats = await ask_atomically(fleet, name, node_keys.KEYSPACE, _OWN_SLOT_STATS)
+    keyspace, stats = await ask_atomically(fleet, name, node_keys.KEYSPACE, _OWN_SLOT_STATS, raw=True)
     if isinstance(keyspace, Rejected) or not isinstance(stats, list):
         return False
     _, keys_by_database = parse_info(keyspace)
@@ -95,7 +95,7 @@ async def _count_once(fleet: Asker, view: View) -> int:
     unserved = 0
     for database in node_keys.used_databases(view):
         commands = node_keys.in_database(database, size_command, *count_commands)
-        state, *replies = await ask_atomically(fleet, view.name, CLUSTER_INFO, *commands)
+        state, *replies = await ask_atomically(fleet, view.name, CLUSTER_INFO, *commands, raw=True)
         raise_errors(view.name, state, *replies)
         if _is_migrating(parse_fields(state)):
             return 0
@@ -162,7 +162,7 @@ async def keys_elsewhere_problems(
                 foreign_slots += [(slot, step.node) for slot in step.slots]
         for batch in node_keys.batches(foreign_slots, _BATCH_SLOTS):
             commands = node_keys.count_commands(slot for slot, _ in batch)
-            replies = await fleet.ask(node, *commands)
+            replies = await fleet.ask_raw(node, *commands)
             for (slot, new_owner), reply in zip(batch, replies, strict=True):
                 if isinstance(reply, Rejected):
                     return [explain_reply(reply, node)]

@@ -59,7 +59,8 @@ async def outdated_keys(
     target_keyspace = await node_keys.read_keyspace(fleet, target)
     used_on_both = source_keyspace.keys() & target_keyspace.keys()
     for database in sorted({0, *used_on_both}):
-        counts = await node_keys.ask_in_db(fleet, source.name, database, *node_keys.count_commands(slots))
+        commands = node_keys.count_commands(slots)
+        counts = await node_keys.ask_in_db(fleet, source.name, database, *commands, raw=True)
         key_count_by_slot = {
             slot: count for slot, count in zip(slots, counts, strict=True) if isinstance(count, int)
         }

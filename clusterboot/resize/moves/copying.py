@@ -123,7 +123,7 @@ class WindowCopy:
         self._note_prefilled(counts)
         other_databases = parse_keyspace(keyspace, target).keys() - {0}
         for database in other_databases:
-            counts = await ask_in_db(fleet, target.name, database, *count_queries)
+            counts = await ask_in_db(fleet, target.name, database, *count_queries, raw=True)
             self._note_prefilled(counts)
 
     def _note_prefilled(self, counts: Sequence[Reply]) -> None:

@@ -252,7 +252,7 @@ async def _missing_command_reason(fleet: Asker, source: View, target: View) -> s
     streamed = {"select", *as_strings(listed)} - _NOT_STREAMED
     names = sorted(streamed)
     for view in (source, target):
-        [reply] = await fleet.ask(view.name, ("COMMAND", "INFO", *names))
+        [reply] = await fleet.ask_raw(view.name, ("COMMAND", "INFO", *names))
         # Each entry starts with the command's original name, or is nil if there is no such command.
         present = set()
         for name, entry in zip(names, as_list(reply), strict=False):

@@ -171,12 +171,7 @@ async def send_setslot(
     commands = setslot_commands(slots, *args)
     waits_for_replicas = replicates_setslot(node) and node.info.get("connected_slaves") != "0"
     parallel = waits_for_replicas and len(commands) >= _MIN_PARALLEL_SETSLOTS
-    if parallel:
-        send = fleet.ask_parallel
-    elif then:
-        send = fleet.ask_raw
-    else:
-        send = fleet.ask
+    send = fleet.ask_parallel if parallel else fleet.ask_raw
     query_replies: list[Reply] = []
     note_progress = progress_counter("setslot", node.name, *args)
 
@@ -238,7 +233,7 @@ class Handover:
         first the source's, then the target's.
         """
         from_source, from_target = await asyncio.gather(
-            self._fleet.ask(self._source.name, *on_source, ask.CLUSTER_NODES),
+            self._fleet.ask_raw(self._source.name, *on_source, ask.CLUSTER_NODES),
             self._fleet.ask(self._target.name, *on_target, ask.CLUSTER_NODES, ask.CLUSTER_INFO),
         )
         *source_replies, source_nodes = from_source
@@ -275,7 +270,8 @@ class Handover:
         # each importing slot that the target claims.
         has_highest_epoch = await self._try_to_gain_highest_epoch()
         if has_highest_epoch and target.kind == "redis":
-            await ask_or_raise(fleet, target.name, *_claim_commands(target, slots), timeout=_SETSLOT_SECONDS)
+            commands = _claim_commands(target, slots)
+            await ask_or_raise(fleet, target.name, *commands, timeout=_SETSLOT_SECONDS, raw=True)
         else:
             await send_setslot(fleet, target, slots, "NODE", target.id)
         try:

@@ -89,7 +89,7 @@ async def slot_stats(fleet: Asker, view: View) -> dict[int, dict[str, int]]:
         for low in range(start, end + 1, _MAX_SLOTS):
             high = min(low + _MAX_SLOTS - 1, end)
             commands.append(("CLUSTER", "SLOT-STATS", "SLOTSRANGE", str(low), str(high)))
-    replies = await fleet.ask(view.name, *commands, pacing=Pacing(commands=1))
+    replies = await fleet.ask_raw(view.name, *commands, pacing=Pacing(commands=1))
     stats: dict[int, dict[str, int]] = {}
     for reply in replies:
         stats |= parse_slot_stats(reply)
