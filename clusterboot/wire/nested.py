@@ -27,6 +27,9 @@ MIN_VALUE_BYTES = 3
 # Looking up the header of a short string or list is three times as fast as parsing it.
 _STRING_LENGTHS = {b"$%d\r\n" % length: length for length in range(256)}
 _LIST_LENGTHS = {b"*%d\r\n" % length: length for length in range(256)}
+# The same goes for most replies to commands about a single slot.
+_COMMON_VALUES: dict[bytes, Nested] = {b":%d\r\n" % number: number for number in range(256)}
+_COMMON_VALUES |= {b"+OK\r\n": b"OK", b"+QUEUED\r\n": b"QUEUED"}
 
 
 class _Incomplete(Exception):
@@ -98,6 +101,10 @@ def _read_items(stream: BytesIO, size: int, count: int, depth: int) -> list[Nest
 
 def _read_value(stream: BytesIO, size: int, line: bytes, depth: int) -> Nested:
     """Read the rest of the value that begins with `line`."""
+    if line in _COMMON_VALUES:
+        return _COMMON_VALUES[line]
+    if line in _LIST_LENGTHS and depth < MAX_DEPTH:
+        return _read_items(stream, size, _LIST_LENGTHS[line], depth + 1)
     if len(line) > MAX_LINE_BYTES:
         raise ValueError("line is too long")
     if not line.endswith(b"\n"):

@@ -81,6 +81,9 @@ def _probes_for(source: View, target: View, method: MoveMethod) -> list[tuple[st
 _LOGIN_RULES = ("+cluster|syncslots", "~*", "+select", "+@write")
 _LOGIN_TESTS: tuple[Command, ...] = (("CLUSTER", "SYNCSLOTS", "x"), ("SELECT", "0"), ("SET", "x", "x"))
 
+# The commands that each node is known to have. A node may be in many pairs, and COMMAND INFO is slow to read.
+_KnownCommands = dict[str, set[str]]
+
 
 async def measure_moves(
     fleet: Asker,
@@ -102,9 +105,10 @@ async def measure_moves(
     pair_names = sorted({(step.node, step.peer) for step in steps})
     pairs = [(views[source], views[target]) for source, target in pair_names]
     copy_reason_by_pair: dict[tuple[str, str], str] = {}
+    known_commands: _KnownCommands = {}
     for source, target in pairs:
         copy_reason_by_pair[source.name, target.name] = await _copy_reason(
-            fleet, source, target, views, attaching
+            fleet, source, target, views, attaching, known_commands
         )
     problems: list[Problem] = []
     probes: list[tuple[str, Command]] = []
@@ -219,7 +223,12 @@ def _method(copy_reason: str) -> MoveMethod:
 
 
 async def _copy_reason(
-    fleet: Asker, source: View, target: View, views: Views, attaching: Sequence[Replicate]
+    fleet: Asker,
+    source: View,
+    target: View,
+    views: Views,
+    attaching: Sequence[Replicate],
+    known_commands: _KnownCommands,
 ) -> str:
     """Return why slots must be copied rather than migrated atomically, or "" if they need not be.
 
@@ -235,34 +244,38 @@ async def _copy_reason(
     if denied:
         rights = "+cluster|migration, +command|info and +acl|cat"
         return f"{denied[0].message} All members need {rights} for atomic slot migration"
-    return await _missing_command_reason(fleet, source, target)
+    return await _missing_command_reason(fleet, source, target, known_commands)
 
 
-async def _missing_command_reason(fleet: Asker, source: View, target: View) -> str:
+async def _missing_command_reason(fleet: Asker, source: View, target: View, known: _KnownCommands) -> str:
     """Return why a renamed command could make atomic slot migration in Redis lose keys, or "" if none can.
 
     The source forwards clients' writes under its own command names. If the target lacks such a command, the
     target only logs an error, and the key is lost. A source without DEL crashes if a key expires during the
-    move.
+    move. This adds its findings to `known`.
     """
     # Ask the source for its write commands, because each version adds new ones and uses some to send keys.
     [listed] = await fleet.ask(source.name, ("ACL", "CAT", "write"))
     if not as_strings(listed):
         return f"{source.name} does not list its write commands, and atomic slot migration needs all of them"
     streamed = {"select", *as_strings(listed)} - _NOT_STREAMED
-    names = sorted(streamed)
     for view in (source, target):
-        [reply] = await fleet.ask_raw(view.name, ("COMMAND", "INFO", *names))
-        # Each entry starts with the command's original name, or is nil if there is no such command.
-        present = set()
-        for name, entry in zip(names, as_list(reply), strict=False):
-            fields = as_strings(entry)
-            if fields and fields[0] == name:
-                present.add(name)
-        missing = [name.upper().replace("|", " ") for name in names if name not in present]
+        present = known.setdefault(view.name, set())
+        present |= await _existing_commands(fleet, view.name, sorted(streamed - present))
+        missing = [name.upper().replace("|", " ") for name in sorted(streamed - present)]
         if missing:
             return f"{view.name} lacks {join_few(missing)}, which atomic slot migration needs"
     return ""
+
+
+async def _existing_commands(fleet: Asker, node: str, names: Sequence[str]) -> set[str]:
+    """Return those of the commands that a node has under their own name."""
+    if not names:
+        return set()
+    [reply] = await fleet.ask_raw(node, ("COMMAND", "INFO", *names))
+    # Each entry starts with the command's original name, or is nil if there is no such command.
+    entries = zip(names, as_list(reply), strict=False)
+    return {name for name, entry in entries if as_strings(entry)[:1] == [name]}
 
 
 async def measure_copy(fleet: Asker, source: View, target: View, slots: Slots) -> KeySizes:
