@@ -428,7 +428,7 @@ def balances_by_contents(topology: Topology, views: Views) -> bool:
 def _move_steps(
     owned: Mapping[str, Slots], wanted: SlotsOrWeights, contents: SlotUsage | None
 ) -> tuple[MoveSlots, ...]:
-    if contents is None or not contents.total(ALL_SLOTS):
+    if contents is None or not any(contents.sizes.values()):
         return plan_moves(owned, wanted)
     weights = {name: want for name, want in wanted.items() if not isinstance(want, Slots)}
     return moves_by_contents(owned, weights, contents)

@@ -40,7 +40,9 @@ class Nodes:
 
 def why(says: Mapping[tuple[str, str], Reply]) -> str:
     views = World(*(Server(name, info={"redis_version": "8.10.2"}) for name in "ab")).views()
-    return asyncio.run(_copy_reason(Nodes(says), views["a"], views["b"], views, attaching=(), known_commands={}))
+    return asyncio.run(
+        _copy_reason(Nodes(says), views["a"], views["b"], views, attaching=(), known_commands={})
+    )
 
 
 @pytest.mark.parametrize("node", ["a", "b"])
