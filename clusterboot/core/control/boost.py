@@ -430,12 +430,13 @@ class Boost:
     async def revert(self) -> bool:
         """Revert everything, waiting for nodes that do not answer. The caller sets the time limit.
 
-        Returns False if it had to wait for a failing, silent or syncing node. In that case, the cluster may
-        no longer be Ready. Raises NodeFailed if a node rejects its original values and so stays lowered.
+        Returns False if it had to wait for a failing, silent or syncing node, or if a node rejects clients.
+        In that case, the cluster may no longer be Ready. Raises NodeFailed if a node rejects its original
+        values and so stays lowered.
         """
         reverter = self.reverter()
         await self._revert(reverter, retry_seconds=inf)
-        return not reverter.waited
+        return not reverter.waited and not reverter.any_down
 
     async def _revert(self, reverter: Reverter, retry_seconds: float) -> None:
         await reverter.run(retry_seconds=retry_seconds)

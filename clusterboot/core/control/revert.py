@@ -165,13 +165,15 @@ class _NodeState(NamedTuple):
 
     `synced` is true if the node's link to its primary is up. It is also true for a primary, and for a node
     that does not report the link. `receiving` means that the node's full sync has started. `stable` means
-    that the node sees no failing slots. `peers` is empty unless the poll included CLUSTER NODES.
+    that the node sees no failing slots. `down` means that it knows of slots, but rejects clients. `peers` is
+    empty unless the poll included CLUSTER NODES.
     """
 
     settings: Settings
     synced: bool
     receiving: bool
     stable: bool
+    down: bool
     peers: tuple[Peer, ...]
 
     @property
@@ -237,6 +239,15 @@ class Reverter:
             else:
                 reasons[name] = "a primary is failing or was failing a moment ago"
         return reasons | self._unreachable
+
+    @property
+    def any_down(self) -> bool:
+        """Whether a node rejected clients in the last poll.
+
+        With a low timeout, a short stall of its peers puts a primary in the minority. It then rejects clients
+        for up to five seconds, although nothing is flagged as failing any longer.
+        """
+        return any(state.down for state in self._states.values())
 
     async def run(self, *, stable_wait: float = STABLE_WAIT_SECONDS, retry_seconds: float = 0.0) -> None:
         """Revert all marked nodes; return when none are left or when waiting longer would not help.
@@ -452,8 +463,11 @@ def _parse_state(settings: Settings, replication: Reply, cluster: Reply, nodes: 
     receiving = fields.get("master_sync_in_progress") == "1"
     failing = fields.get("cluster_slots_pfail", "0") != "0" or fields.get("cluster_slots_fail", "0") != "0"
     stable = "cluster_state" in fields and not failing
+    down = fields.get("cluster_state") == "fail" and fields.get("cluster_slots_assigned") != "0"
     try:
         peers = parse_nodes(as_text(nodes))
     except ValueError:
         peers = ()
-    return _NodeState(settings=settings, synced=synced, receiving=receiving, stable=stable, peers=peers)
+    return _NodeState(
+        settings=settings, synced=synced, receiving=receiving, stable=stable, down=down, peers=peers
+    )
