@@ -312,10 +312,11 @@ def test_a_list_of_long_key_names_is_parsed_only_a_few_times(read, monkeypatch):
     assert nested.parse_values.call_count < len(pieces) / 5
 
 
-def test_the_lists_of_all_replies_to_a_request_share_one_limit():
+@pytest.mark.parametrize("method", ["ask", "ask_raw"])
+def test_the_lists_of_all_replies_to_a_request_share_one_limit(method):
     half = b"*30001\r\n" + b":1\r\n" * 30_001
     with Fake({("ACL", "LIST"): half}) as fake, pytest.raises(NodeFailed, match="more than 60,000 elements"):
-        ask(fake.port, ("ACL", "LIST"), ("ACL", "LIST"))
+        use(lambda fleet: getattr(fleet, method)("a", ("ACL", "LIST"), ("ACL", "LIST")), at(fake.port))
 
 
 def test_each_request_has_a_limit_of_its_own():

@@ -13,6 +13,12 @@ def test_the_high_timeout_grows_with_the_number_of_pairs() -> None:
     assert {count: timeouts.first_timeout(count) for count in by_count} == by_count
 
 
+def test_only_a_few_nodes_without_clients_and_without_tls_get_the_shortest_timeout():
+    assert timeouts.first_timeout(16, no_clients=True) == 137
+    assert timeouts.first_timeout(17, no_clients=True) == timeouts.first_timeout(17)
+    assert timeouts.first_timeout(3, 0.01, no_clients=True) == timeouts.first_timeout(3, 0.01)
+
+
 @pytest.mark.parametrize(
     ("nodes", "link_seconds", "timeout", "is_high"),
     [
