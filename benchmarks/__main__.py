@@ -29,6 +29,7 @@ from benchmarks import (
     production,
     restoring,
     startup,
+    throwaway,
     tls,
 )
 from benchmarks.targets import Target
@@ -163,6 +164,11 @@ PARTS = {
     "forming": Part("Time to Ready", forming, _form),
     "tls": Part(
         "Time to Ready with TLS", tls, lambda given: tls.measure(_kinds(given, tls.KINDS), given.runs)
+    ),
+    "throwaway": Part(
+        "Time to a test cluster",
+        throwaway,
+        lambda given: throwaway.measure(_kinds(given, throwaway.KINDS), max(9, given.runs)),
     ),
     "moving": Part("Moving slots", moving, _move),
     "millions": Part("Moving millions of keys", millions, _move_millions),

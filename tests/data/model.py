@@ -210,6 +210,9 @@ class KeyFleet:
     async def close(self) -> None:
         """Do nothing, because no connection stays open."""
 
+    async def ask_raw(self, name, *commands, **options):
+        return await self.ask(name, *commands, **options)
+
     async def ask(self, name: str, *commands: Command, **options: object) -> list[Reply]:
         connection = await self._connect(name)
         return [with_command(command, connection.reply(command)) for command in commands]

@@ -463,7 +463,7 @@ def _parse_state(settings: Settings, replication: Reply, cluster: Reply, nodes: 
     receiving = fields.get("master_sync_in_progress") == "1"
     failing = fields.get("cluster_slots_pfail", "0") != "0" or fields.get("cluster_slots_fail", "0") != "0"
     stable = "cluster_state" in fields and not failing
-    down = fields.get("cluster_state") == "fail" and fields.get("cluster_slots_assigned") != "0"
+    down = fields.get("cluster_state") == "fail" and to_int(fields.get("cluster_slots_assigned", "")) > 0
     try:
         peers = parse_nodes(as_text(nodes))
     except ValueError:

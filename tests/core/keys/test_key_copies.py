@@ -26,6 +26,9 @@ class Keys:
     ) -> None:
         self.keys, self.refuses, self.stats = keys, refuses, stats
 
+    async def ask_raw(self, name, *commands, **options):
+        return await self.ask(name, *commands, **options)
+
     async def ask(self, name: str, *commands: Command, **options: object) -> list[Reply]:
         return [self.stats if command[0] == "INFO" else self._do(name, *command) for command in commands]
 

@@ -383,6 +383,13 @@ def test_there_is_no_boost_beside_nodes_that_serve_or_hold_keys() -> None:
         )
 
 
+def test_nodes_without_clients_get_a_boost_unless_they_hold_keys():
+    owner = node(OWN, slots=Slots.parse("0-5"), cluster={"cluster_state": "ok"})
+    for view, reason in ((owner, None), (node(OWN, databases={0: 1}), "a is already live")):
+        views = Views(a=view).without_clients()
+        assert borrowed.no_boost_reason(topology("a"), views, wanted=True, replicas=True) == reason
+
+
 def test_elections_wait_for_a_sync_only_where_they_are_held() -> None:
     assert borrowed.is_pinned_until_synced(held(SERVING, migration=False))
     assert not borrowed.is_pinned_until_synced(held(SERVING, elections=False))

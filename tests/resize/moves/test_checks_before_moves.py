@@ -53,6 +53,9 @@ class Node:
         info = {"role": "master", "redis_version": version}
         return View("a", "192.0.2.1", parse_nodes(_NODES), info, databases={0: sum(self.keys.values())})
 
+    async def ask_raw(self, name, *commands, **options):
+        return await self.ask(name, *commands, **options)
+
     async def ask(self, name: str, *commands: Command, **options: object) -> list[Reply]:
         if any(command[1:2] == ("SETSLOT",) for command in commands):
             self.marked.append((commands[0], commands[-1]))

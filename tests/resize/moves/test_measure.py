@@ -77,6 +77,9 @@ def test_slots_are_copied_if_a_node_refuses_to_answer() -> None:
 
 def test_versions_permissions_and_databases_are_named_at_once() -> None:
     class Target:
+        async def ask_raw(self, name, *commands, **options):
+            return await self.ask(name, *commands, **options)
+
         async def ask(self, name: str, *commands: Command, **options: object) -> list[Reply]:
             return [self._reply(name, command) for command in commands]
 
