@@ -2,9 +2,9 @@
 
 That delay protects a primary that has rebooted. It applies only to a primary whose state is "fail"
 (CLUSTER_WRITABLE_DELAY in clusterUpdateState). So each future primary starts as the replica of an imaginary
-cluster, and its state is "ok" at once. One transaction then resets the node and gives it its slots, and the
-server has no chance to find fault with it in between. It stays "ok" while it meets the other nodes, because
-it does not require all slots to be covered until the cluster is Ready.
+cluster, and its state is "ok" at once. One transaction then resets the node and gives it its slots, before
+the server checks its state again. The node stays "ok" while it meets the others, because it does not require
+all slots to be covered until the cluster is Ready.
 
 If a node drops to "fail" anyway, it waits out the delay like any other. All this is only for servers that no
 client can know of yet, because they claim to be "ok" too early.
@@ -41,7 +41,7 @@ _RESET: Command = ("CLUSTER", "RESET", "HARD")
 _SETTINGS = {
     "cluster-require-full-coverage": "no",
     "save": "",  # otherwise Valkey 9 writes an RDB file in the reset
-    "hz": "19",  # the servers round their 100 ms between rounds of gossip down to one tick, which is 52 ms
+    "hz": "19",  # clusterCron then runs every 52 ms, because its period of 100 ms is rounded down to ticks
 }
 # These may take away a command that is needed here.
 _RISKY_SETTINGS = {"rename-command", "include"}
@@ -56,7 +56,7 @@ def nodes_for_head_start(topology: Topology, binary: Binary, settings: Iterable[
     if is_untested(view_of_version(binary.kind, binary.version)):
         return set()
     # With --set, a name may contain a space. The server reads its first word.
-    if any(name.split()[0].lower() in _RISKY_SETTINGS for name, _ in settings):
+    if any(name.partition(" ")[0].lower() in _RISKY_SETTINGS for name, _ in settings):
         return set()
     places = place_nodes(topology).places
     return {index for index, node in enumerate(topology.nodes) if places[node.name].slots}
@@ -75,7 +75,7 @@ async def head_start(
 
     Raises NodeFailed. After an error, nothing is restored, because the servers are about to be removed.
     """
-    names = topology.names if positions else ()
+    names = topology.names
     originals = await asyncio.gather(*(_change_settings(fleet, name) for name in names))
     plan = plan_steps(topology, place_nodes(topology))
     await asyncio.gather(*(_make_primary(fleet, names[index], plan, binary) for index in positions))

@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import signal
 from collections.abc import Iterable, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import AsyncExitStack, ExitStack, suppress
 from dataclasses import KW_ONLY, dataclass, field, replace
 from functools import cached_property
 from importlib import import_module
@@ -364,11 +364,17 @@ class ThrowawayCluster:
         from clusterboot.testing.head_start import head_start
         from clusterboot.wire.client import Fleet
 
-        fleet = Fleet(self.real_topology, lambda node: (None, self.password), on_exchange=on_exchange)
+        topology = self.real_topology
+        fleet = Fleet(topology, lambda node: (None, self.password), on_exchange=on_exchange)
         try:
-            async with head_start(fleet, self.real_topology, self.binary, self._head_start):
+            async with AsyncExitStack() as stack:
+                if self._head_start:
+                    await stack.enter_async_context(
+                        head_start(fleet, topology, self.binary, self._head_start)
+                    )
                 self.result = await self._up_in_time(fleet)
         finally:
+            self._head_start = set()  # from now on, clients know these ports, even after `start_over`
             await fleet.close()
         return self.result
 
@@ -412,7 +418,6 @@ class ThrowawayCluster:
         from clusterboot.local.own_servers import own_servers
 
         self._deadline = Deadline(self.seconds)
-        self._head_start = set()  # the clients of earlier tests know these ports
         servers = own_servers(self.file, self.real_topology, self.credentials)
         own_by_server = dict(zip(self._servers, servers.values(), strict=True))
 

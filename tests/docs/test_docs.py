@@ -19,7 +19,7 @@ import pytest
 import yaml
 from typer.main import get_command
 
-from benchmarks import chart, following, millions, production
+from benchmarks import chart, following, millions, production, throwaway
 from benchmarks.targets import SERVER_NAMES
 from clusterboot.cli.app import app
 from clusterboot.pytest_plugin import _OPTIONS
@@ -158,6 +158,13 @@ def test_the_times_to_form_a_cluster_are_those_of_the_benchmark() -> None:
         )
         for server in ("redis70", "valkey91")
     }
+
+
+def test_the_times_to_a_test_cluster_are_those_of_the_benchmark():
+    results = [throwaway.Started(**result) for result in measured("throwaway")]
+    assert table_rows("Time to a test cluster") == {table_row(*cells) for cells in throwaway.rows(results)}
+    seconds = [result.seconds for result in results]
+    assert f"[{min(seconds):.1f} to {max(seconds):.1f} s]" in (ROOT / "README.md").read_text()
 
 
 def test_the_times_to_move_slots_are_those_of_the_benchmark() -> None:
