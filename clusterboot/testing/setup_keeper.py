@@ -119,7 +119,7 @@ async def _read_counters(fleet: Asker, name: str) -> list[str]:
 
 async def _read(fleet: Asker, name: str, known: Setup) -> _Reading:
     """Read a server's setup. Items that it refuses to list, as it does while busy, stay as in `known`."""
-    info, config, users, libraries = await fleet.ask(
+    info, config, users, libraries = await fleet.ask_raw(
         name, ("INFO",), ("CONFIG", "GET", "*"), ACL_LIST, FUNCTION_LIST
     )
     replies = {"setting": config, "role": users, "user": users, "library": libraries}
