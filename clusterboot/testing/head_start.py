@@ -41,6 +41,7 @@ _RESET: Command = ("CLUSTER", "RESET", "HARD")
 _SETTINGS = {
     "cluster-require-full-coverage": "no",
     "save": "",  # otherwise Valkey 9 writes an RDB file in the reset
+    "latency-tracking": "no",  # otherwise each of the commands here takes 25 kB of maxmemory permanently
     "hz": "19",  # clusterCron then runs every 52 ms, because its period of 100 ms is rounded down to ticks
 }
 # These may take away a command that is needed here.

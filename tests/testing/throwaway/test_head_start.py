@@ -127,6 +127,18 @@ def test_the_cluster_is_the_same_as_without_a_head_start(server_kind, settings):
         assert described == describe(cluster)
 
 
+@pytest.mark.slow
+@pytest.mark.server
+@pytest.mark.about("forming")
+def test_a_small_maxmemory_has_as_much_room_for_keys_as_without_a_head_start(server_kind):
+    def used_memory(**options):
+        with formed(new_cluster(server_kind, **options)) as cluster:
+            infos = [call(address, "INFO", "memory") for address in cluster.addresses]
+        return min(int(re.search(r"used_memory:(\d+)", info)[1]) for info in infos)
+
+    assert used_memory() < used_memory(first_port=ports_in_a_row(3)) + 25_000
+
+
 @pytest.mark.server
 def test_servers_on_ports_that_clients_may_know_start_as_usual(any_server):
     with new_cluster(any_server, first_port=ports_in_a_row(3)) as cluster:
