@@ -224,7 +224,7 @@ class ThrowawayCluster:
         if self.first_port is None:
             from clusterboot.testing.head_start import nodes_for_head_start
 
-            # Only here, because clients may already be waiting for ports that the user has chosen.
+            # Fixed ports get no head start, because clients may already be waiting for them.
             self._head_start = nodes_for_head_start(self.topology, self.binary, self.settings)
         else:
             check_ports(self._servers)  # `claim_free_ports` does that for the ports that it chooses

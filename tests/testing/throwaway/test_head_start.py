@@ -95,7 +95,7 @@ def test_the_usual_steps_form_the_cluster_and_only_its_primaries_are_reset(any_s
 @pytest.mark.server
 @pytest.mark.about("forming")
 def test_a_primary_is_ok_before_it_has_met_any_node(server_kind):
-    """So it has no delay to wait out. A server that starts as usual is not ok until it knows all slots."""
+    """The delay applies only to a primary whose state is "fail", so this state shows that it is skipped."""
 
     async def states_before_up(cluster):
         fleet = Fleet(cluster.real_topology, lambda node: (None, None))
