@@ -5,15 +5,15 @@ Every scalar except null stays text, because only its key says whether it is a n
 This module reads the parser's events instead of calling `yaml.compose`. That function loses the position of
 aliases, and it crashes the interpreter on deep nesting, because the C loader recurses without a limit.
 
-This module limits the depth and the number of values. An alias counts as all the values that it expands to,
-which stops the "billion laughs" attack.
+This module limits the depth, the number of values and the length of their text. An alias counts as everything
+that it expands to, which stops the "billion laughs" attack.
 """
 
 from __future__ import annotations
 
 import json
 import re
-from typing import Any
+from typing import Any, NamedTuple
 
 import yaml
 
@@ -33,8 +33,18 @@ _COLLECTION_TAGS = (None, "!", _TAG_PREFIX + "map", _TAG_PREFIX + "seq")
 # Everything outside the printable set of YAML 1.1 and 1.2 (c-printable).
 _CONTROL_CHARACTER = re.compile("[^\t\n\r\x20-\x7e\x85\xa0-\ud7ff\ue000-\ufffd\U00010000-\U0010ffff]")
 _Value = tuple[Any, Span]
-# The size of an undefined anchor, or of one whose value is still being read. Any other size is at least 1.
-_NO_SIZE = 0
+
+
+class _Anchor(NamedTuple):
+    """An anchor's value, and how many values and characters it consists of.
+
+    There are no values while the anchor is still being read. Afterward, the value itself counts.
+    """
+
+    value: Any
+    span: Span
+    value_count: int = 0
+    text_length: int = 0
 
 
 def decode(data: bytes, problems: Problems) -> str:
@@ -80,10 +90,9 @@ class _Parser:
         self._events: Any = yaml.parse(text, Loader=_LOADER)
         self._text = text
         self._problems = problems
-        # For each anchor name: the value, its span, and its size. The size is the number of values that it
-        # consists of, including itself.
-        self._anchors: dict[str, tuple[Any, Span, int]] = {}
+        self._anchors: dict[str, _Anchor] = {}
         self._value_count = 0
+        self._text_length = 0
 
     def read_document(self) -> _Value | None:
         document = None
@@ -102,8 +111,9 @@ class _Parser:
         if isinstance(event, yaml.AliasEvent):
             return self._resolve_alias(event.anchor or "", span)
         count_before = self._value_count
+        length_before = self._text_length
         if event.anchor:
-            self._anchors[event.anchor] = (INVALID, span, _NO_SIZE)  # a placeholder until the value is read
+            self._anchors[event.anchor] = _Anchor(INVALID, span)  # a placeholder until the value is read
         span.source = self._text[event.start_mark.index : event.end_mark.index]
         value: Any
         if isinstance(event, yaml.ScalarEvent):
@@ -125,10 +135,10 @@ class _Parser:
                 value = self._read_list(span, depth + 1)
             else:
                 value = self._read_mapping(span, depth + 1)
-        self._add_to_count(size=1, span=span)
+        self._count(span, values=1, characters=len(span.text or ""))
         if event.anchor:
-            size = self._value_count - count_before
-            self._anchors[event.anchor] = (value, span, size)
+            value_count = self._value_count - count_before
+            self._anchors[event.anchor] = _Anchor(value, span, value_count, self._text_length - length_before)
         return value, span
 
     def _read_list(self, span: Span, depth: int) -> list[Any]:
@@ -169,7 +179,7 @@ class _Parser:
                 span.items[key] = value_span
         # Apply '<<' last, because the mapping's own keys take precedence wherever they appear.
         for source, source_span in to_merge:
-            self._add_to_count(len(source), span)
+            self._count(span, values=len(source))
             for key, value in source.items():
                 if key not in values:
                     values[key] = value
@@ -189,11 +199,11 @@ class _Parser:
         return []
 
     def _resolve_alias(self, name: str, span: Span) -> _Value:
-        value, value_span, size = self._anchors.get(name, (INVALID, span, _NO_SIZE))
-        self._add_to_count(size + 1, span)  # the alias itself counts too
-        is_known_and_complete = size > _NO_SIZE
+        anchor = self._anchors.get(name, _Anchor(INVALID, span))
+        self._count(span, anchor.value_count + 1, anchor.text_length)  # the alias itself counts too
+        is_known_and_complete = anchor.value_count > 0
         if is_known_and_complete:
-            return value, value_span
+            return anchor.value, anchor.span
         # Do not show the name, because it may be a password that starts with *.
         is_being_read = name in self._anchors
         if is_being_read:
@@ -210,8 +220,12 @@ class _Parser:
         hint = "if the '!' is part of the value, put the value in quotes"
         self._problems.add("topology-tag", message, span, hint=hint, secret=True)
 
-    def _add_to_count(self, size: int, span: Span) -> None:
-        self._value_count += size
+    def _count(self, span: Span, values: int, characters: int = 0) -> None:
+        self._value_count += values
+        self._text_length += characters
+        if self._text_length > MAX_BYTES:
+            message = "the topology file is larger than the limit of 1 MB once all aliases are expanded"
+            self._problems.fail("topology-too-large", message, span)
         if self._value_count > MAX_VALUES:
             message = f"the file has more than {MAX_VALUES:,} values once all aliases are expanded"
             self._problems.fail("topology-too-many-values", message, span)

@@ -111,15 +111,15 @@ def _parse_path(text: str) -> Path:
     return Path(_check_line(text))
 
 
-def _format_setting(value: str | float | bool) -> str:
+def _format_setting(value: str | bool) -> str:
     if isinstance(value, bool):
         return "yes" if value else "no"
-    if not str(value).isprintable():
+    if not value.isprintable():
         raise ValueError
-    return str(value)
+    return value
 
 
-def _format_repeated_setting(given: str | float | bool | list[str]) -> str | list[str]:
+def _format_repeated_setting(given: str | bool | list[str]) -> str | list[str]:
     if isinstance(given, list):
         return given  # its entries have already been formatted
     return _format_setting(given)

@@ -10,7 +10,17 @@ from typing import Any, Final, NamedTuple
 
 from clusterboot.topology.address import AddressError
 from clusterboot.topology.excerpts import Span
-from clusterboot.topology.keys import MEMBERS, MODERN_TERMS, NODES, SECTIONS, TOPOLOGY, Schema, Spec
+from clusterboot.topology.keys import (
+    MEMBERS,
+    MODERN_TERMS,
+    NODES,
+    REPEATED_SETTING,
+    SECTIONS,
+    SETTING,
+    TOPOLOGY,
+    Schema,
+    Spec,
+)
 from clusterboot.topology.model import MAX_NODES
 from clusterboot.topology.scalars import INVALID, plain_value
 
@@ -69,6 +79,9 @@ def typed_value(spec: Spec, text: str, *, unquoted: bool) -> object:
         value = plain_value(text)
     else:
         return text
+    is_setting = spec is SETTING or spec is REPEATED_SETTING
+    if is_setting and not isinstance(value, bool):
+        return text  # as numbers, 1.10 and +5 would reach the server as 1.1 and 5
     return value if _has_type(value, spec.schema) else text
 
 

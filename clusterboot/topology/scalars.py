@@ -8,6 +8,8 @@ from typing import Final
 
 EMPTY: Final = object()
 """A key or an entry without a value (YAML's null)."""
+TEMPLATE_NULL: Final = "None"
+"""How Jinja and Python write null. It counts as null, or `slots: None` would pass for `slots: none`."""
 INVALID: Final = object()
 """A value whose problem has already been reported."""
 
@@ -17,7 +19,7 @@ _INT = re.compile(r"[-+]?(?:0|[1-9][0-9]{0,17})")
 _FLOAT = re.compile(r"[-+]?(?:\.[0-9]+|(?:0|[1-9][0-9]*)(?:\.[0-9]*)?)(?:[eE][-+]?[0-9]{1,4})?")
 _YAML_KEYWORDS: dict[str, object] = {
     # Each row has all spellings of one value.
-    **dict.fromkeys(("", "~", "null", "Null", "NULL"), EMPTY),
+    **dict.fromkeys(("", "~", "null", "Null", "NULL", TEMPLATE_NULL), EMPTY),
     **dict.fromkeys(("true", "True", "TRUE", "yes", "Yes", "YES", "on", "On", "ON"), True),
     **dict.fromkeys(("false", "False", "FALSE", "no", "No", "NO", "off", "Off", "OFF"), False),
 }

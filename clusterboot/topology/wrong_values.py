@@ -24,7 +24,7 @@ from clusterboot.topology.keys import MODERN_TERMS, SECTIONS
 from clusterboot.topology.model import MAX_NODES
 from clusterboot.topology.reader import MISSING, UNKNOWN, KeyPath, Violation, is_valid
 from clusterboot.topology.rewrite import rewrite_hint, translate_node_key
-from clusterboot.topology.scalars import EMPTY, plain_value
+from clusterboot.topology.scalars import EMPTY, TEMPLATE_NULL, plain_value
 from clusterboot.topology.typos import closest_match, to_ascii
 from clusterboot.topology.writer import format_value
 
@@ -286,7 +286,8 @@ def _explain_value(violation: Violation, name: str = "") -> tuple[str, str, str 
         return "topology-invalid-value", f"a topology file must be {spec.expected}{found_suffix}", None
     name = name or _key_name(path)
     if value is EMPTY:
-        message, hint = _explain_empty(violation, name)
+        explain = _explain_template_null if span.text == TEMPLATE_NULL else _explain_empty
+        message, hint = explain(violation, name)
         return "topology-no-value", message, hint
     if spec is keys.VERSION and type(value) is int:
         message = f"version {value} is not supported; this release of clusterboot reads version 1"
@@ -316,13 +317,24 @@ def _explain_empty(violation: Violation, name: str) -> tuple[str, str]:
     if violation.spec is keys.SETTING:
         # Do not show the setting's name, because it may be a password, as in {requirepass, secret}.
         return "this setting has no value", _NAME_VALUE_HINT
-    section = SECTIONS.get(_section_of(violation.path))
-    hint = "give it a value, or remove it"
-    if section is not None and violation.path[-1] in section.required:
-        hint = "give it a value"
-    elif violation.spec is keys.PASSWORD:
+    hint = _missing_value_hint(violation)
+    if violation.spec is keys.PASSWORD:
         hint = "put the password in quotes; otherwise a '#' starts a comment"
     return f"{name} has no value; it must be {violation.spec.expected}", hint
+
+
+def _explain_template_null(violation: Violation, name: str) -> tuple[str, str]:
+    """Return the message and the hint for an unquoted None."""
+    hint = _missing_value_hint(violation)
+    if is_valid(violation.spec, TEMPLATE_NULL):
+        hint += '; if you mean the word, write "None" in quotes'
+    return f"{name} has no value: None is what a template writes for a variable that is null", hint
+
+
+def _missing_value_hint(violation: Violation) -> str:
+    section = SECTIONS.get(_section_of(violation.path))
+    is_required = section is not None and violation.path[-1] in section.required
+    return "give it a value" if is_required else "give it a value, or remove it"
 
 
 def _may_be_password(violation: Violation) -> bool:

@@ -220,3 +220,13 @@ def test_a_file_of_nonsense_has_a_bounded_number_of_problems(text: str) -> None:
 @pytest.mark.slow
 def test_a_file_that_is_too_large_is_refused_before_it_is_expanded(text: str, expected: str) -> None:
     assert written(problems_in(text)) == expected
+
+
+def test_the_text_of_aliases_counts_against_the_size_limit() -> None:
+    slots = ",".join(map(str, range(0, 16384, 2)))
+    aliases = "".join(f"- {{host: h{number}, port: 1, slots: *s}}\n" for number in range(1900))
+    text = f'version: 1\nnodes:\n- {{host: h, port: 1, slots: &s "{slots}"}}\n{aliases}'
+    assert written(problems_in(text)) == (
+        "27:31 topology-too-large: the topology file is larger than the limit of 1 MB once all aliases are "
+        "expanded\n"
+    )

@@ -110,7 +110,7 @@ _SLOTS = Slots.parse("0-100,200")
         ("slots", [_SLOTS, None], ["{host: h, port: 1, slots: [0-100, 200]}", "h:2"]),
         ("slots", [_SLOTS, None], ["host: h\n    port: 1\n    slots: 0-100,200", "h:2"]),
         ("slots", [NO_SLOTS, None], ["{host: h, port: 1, slots: none}", "h:2"]),
-        ("slots", [NO_SLOTS, None], ["{host: h, port: 1, slots: [None]}", "h:2"]),
+        ("slots", [NO_SLOTS, None], ["{host: h, port: 1, slots: [NONE]}", "h:2"]),
         ("name", ["h:1", "h:2"], ['{name: "h:1", host: h, port: 1}', "h:2"]),
         ("role", ["primary", "replica", "primary"], ["h:1", "{host: h, port: 2, role: replica}", "h:3"]),
         ("port", [1, 2, 3], ["&a {host: h, port: 1}", "{<<: *a, port: 2}", "{port: 3, <<: [{zone: z}, *a]}"]),
@@ -178,10 +178,17 @@ def test_a_node_id_may_look_like_a_number() -> None:
 
 @pytest.mark.parametrize(
     ("text", "value"),
-    [("On", "yes"), ("'on'", "on"), ("+5", "5"), ("'1.10'", "1.10"), ("0700", "0700"), ("1e999", "1e999")],
+    [("On", "yes"), ("'on'", "on"), *((text, text) for text in ("+5", "-0", "1.10", "1e3", "0700", "1e999"))],
 )
-def test_a_setting_is_a_switch_or_a_number_only_without_quotes(text: str, value: str) -> None:
-    assert nodes("h:1", more=f"servers: {{config: {{a: {text}}}}}\n").servers.config == (("a", value),)
+def test_a_setting_stays_as_typed_unless_it_is_a_switch_without_quotes(text: str, value: str) -> None:
+    config = f"{{a: {text}, user: {text}, loadmodule: [{text}]}}"
+    expected = (("a", value), ("user", value), ("loadmodule", value))
+    assert nodes("h:1", more=f"servers: {{config: {config}}}\n").servers.config == expected
+
+
+def test_none_is_text_in_quotes_or_in_another_spelling() -> None:
+    topology = nodes('{host: h, port: 1, zone: "None", name: NONE}', more='slots: "None"\n')
+    assert (topology.nodes[0].zone, topology.nodes[0].name, topology.slots) == ("None", "NONE", "none")
 
 
 def test_names_and_addresses_in_any_spelling_say_who_is_a_primary() -> None:
