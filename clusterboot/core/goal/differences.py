@@ -99,7 +99,7 @@ def _majority_at_risk(situation: Situation) -> Iterator[Problem]:
         return
     for domains in failure_domains(situation.topology):
         crowded = crowded_domain(owners, domains)
-        # With two zones or hosts, one of them always has half of the primaries.
+        # With two zones or hosts, one of them always has half of the primaries (`two_domain_warnings`).
         domain_count = len({domains.get(name, name) for name in places})
         if crowded is None or domain_count < 3:
             continue

@@ -1,9 +1,9 @@
-"""Warns about replicas that share a zone or host with their primary, and says how to separate them. Pure."""
+"""Warns if the nodes share zones or hosts so that the loss of one stops a shard or all failovers. Pure."""
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 
 from clusterboot.base.addresses import is_loopback
 from clusterboot.base.command_lines import REBALANCE
@@ -34,6 +34,28 @@ def shared_domain_warnings(
             lasting = Lasting.BY_DESIGN if is_best else Lasting.UNTIL_FIXED
             warnings[domain] = warning(code, f"{message} They can fail together.", hint=hint, lasting=lasting)
     return warnings
+
+
+def two_domain_warnings(topology: Topology, primary_count: int) -> Iterator[Problem]:
+    """Yield a warning if the nodes are in exactly two zones or, within one zone, on exactly two hosts."""
+    by_zone, by_host = failure_domains(topology)
+    sites = {by_zone.get(name, name) for name in topology.names}
+    domain, code = ("zone", "two-zones")
+    # Hosts count only within one zone. An address that occurs in several zones is that of a NAT.
+    if len(sites) == 1 or by_zone == by_host:
+        sites = {by_host.get(name, name) for name in topology.names}
+        domain, code = ("host", "two-hosts")
+    if len(sites) != 2:
+        return
+    message = (
+        f"every node is {' or '.join(sorted(sites))}. If a {domain} with at least half of the primaries "
+        "fails, the rest have no majority, so no replica can take over."
+    )
+    # Only four primaries cannot be spread over three domains so that each has fewer than half.
+    more = f"a third and a fourth {domain}" if primary_count == 4 else f"a third {domain}"
+    hint = f"to survive that, it takes {more}. Add nodes there"
+    hint += f", and run '{REBALANCE}' if the cluster is already formed"
+    yield warning(code, message, hint=hint, lasting=Lasting.BY_DESIGN)
 
 
 def _cannot_be_better(domain: str, topology: Topology, primary_of: Mapping[str, str]) -> bool:

@@ -190,7 +190,9 @@ def test_a_pending_failover_is_an_outage_but_no_risk_to_keys():
         ("h1 h2 h2 h1", "few-primaries", "ok"),
         ("h1 h1 h1 h1 h1 h1", "replica-same-host", "ok"),
         ("h1/z h2/z h3/z h4/z h5/z h6/z", "replica-same-zone", "ok"),
-        ("h1 h1 h1 h1 h1 h2", "replica-same-host", "warning"),
+        ("h1 h1 h1 h2 h2 h2", "two-hosts", "ok"),
+        ("h1/y h2/y h3/y h4/z h5/z h6/z", "two-zones", "ok"),
+        ("h1 h1 h1 h1 h1 h2", "replica-same-host two-hosts", "warning"),
     ],
 )
 def test_a_shape_that_the_user_chose_is_no_fault_for_the_check_but_is_for_strict(places, code, level):
@@ -199,7 +201,7 @@ def test_a_shape_that_the_user_chose_is_no_fault_for_the_check_but_is_for_strict
         host, _, zone = place.partition("/")
         nodes.append(node(f"n{number}", host=host, zone=zone or None))
     warnings = place_nodes(topology(*nodes, replicas=1)).warnings
-    assert codes_of(faults_among(warnings)) == [code]
+    assert codes_of(faults_among(warnings)) == code.split()
     assert health_of(SERVED, [], warnings).level == level
 
 
@@ -223,5 +225,6 @@ def test_replicas_beside_their_primary_are_no_fault_if_these_nodes_allow_nothing
             keys = {"host": f"h{shard}{index}", domain: site, "replica_of": f"n{shard}0" if index else None}
             nodes.append(node(f"n{shard}{index}", **keys))
     warnings = place_nodes(topology(*nodes)).warnings
-    assert codes_of(warnings) == [f"replica-same-{domain}"]
+    two_sites = [] if "z" in shards else [f"two-{domain}s"]
+    assert codes_of(warnings) == [f"replica-same-{domain}", *two_sites]
     assert health_of(SERVED, [], warnings).level == level
