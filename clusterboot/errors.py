@@ -135,7 +135,7 @@ class Lasting(Enum):
     NETWORK = auto()
     # It stays until the operator fixes it. Settings do not change on their own, and a full disk stays full.
     UNTIL_FIXED = auto()
-    # It follows from the nodes that the user has chosen, so only other nodes can end it.
+    # It follows from a choice that may be deliberate, such as the number of hosts. Monitors ignore it.
     BY_DESIGN = auto()
     # Keys may be lost, so a run does not wait at all.
     RISKS_KEYS = auto()

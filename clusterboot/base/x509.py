@@ -32,6 +32,12 @@ class Certificate(NamedTuple):
     addresses: frozenset[str] = frozenset()
     hostnames: tuple[str, ...] = ()
 
+    def covers_name(self, hostname: str) -> bool:
+        """Whether it is valid for `hostname`. A wildcard stands for the first label only (RFC 6125)."""
+        name = hostname.lower().removesuffix(".")
+        _first_label, _, domain = name.partition(".")
+        return any(valid.lower() in (name, f"*.{domain}") for valid in self.hostnames)
+
 
 def parse_certificate(der: bytes) -> Certificate:
     """Return the facts of a certificate in DER form. Raises ValueError if it is malformed."""

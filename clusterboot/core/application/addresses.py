@@ -3,7 +3,7 @@
 A node takes these addresses, including its own, from the table that CLUSTER NODES shows. The check assumes
 that clients can reach the addresses in the topology. So an address is suspect only if it differs from the
 address at which clusterboot reached the node. An address that the user has declared is not suspect, because
-it may be meant for clients in another network.
+it may be meant for clients in another network. For names, see `hostnames`.
 """
 
 from __future__ import annotations
@@ -170,14 +170,14 @@ def address_warnings(
     for fault, group in suspects_by_fault.items():
         outdated = [suspect for suspect in group if _has_former_address(suspect, direct)]
         if outdated:
-            yield _warning(outdated, fault, _meet_remedy(outdated))
+            yield unusable_address_warning(outdated, fault, _meet_remedy(outdated))
         others = [suspect for suspect in group if not _has_former_address(suspect, direct)]
         if others:
             can_announce = all(
                 suspect.node.name in direct and _peers_can_follow(suspect, redirects) for suspect in others
             )
             remedy = _announce_remedy(others) if can_announce else Remedy(hint=_CHOOSE_ADDRESS_HINT)
-            yield _warning(others, fault, remedy)
+            yield unusable_address_warning(others, fault, remedy)
 
 
 def _has_former_address(suspect: Redirect, direct: Collection[str]) -> bool:
@@ -267,7 +267,7 @@ def tls_address_warnings(
     """
     if plaintext_redirects := [redirect for redirect in redirects if redirect.is_plaintext]:
         hint = "upgrade to Redis 7.2 or later, or turn on tls-cluster ('clusterboot explain security/tls')"
-        yield _warning(plaintext_redirects, "a port without TLS", Remedy(hint=hint))
+        yield unusable_address_warning(plaintext_redirects, "a port without TLS", Remedy(hint=hint))
     uncovered = []
     for redirect in redirects:
         certificate = verified.get(redirect.node.name)
@@ -279,7 +279,9 @@ def tls_address_warnings(
             uncovered.append(redirect)
     if uncovered:
         # The remedy gets all redirects, not only the uncovered ones, because it switches every node.
-        yield _warning(uncovered, "which its TLS certificate does not cover", _hostname_remedy(redirects))
+        yield unusable_address_warning(
+            uncovered, "which its TLS certificate does not cover", _hostname_remedy(redirects)
+        )
 
 
 def _hostname_remedy(redirects: Sequence[Redirect]) -> Remedy:
@@ -302,7 +304,8 @@ def _hostname_remedy(redirects: Sequence[Redirect]) -> Remedy:
     return Remedy(hint=hint, commands=(*announce_lines, wait_line, switch_line))
 
 
-def _warning(group: Sequence[Redirect], fault: str, remedy: Remedy) -> Problem:
+def unusable_address_warning(group: Sequence[Redirect], fault: str, remedy: Remedy) -> Problem:
+    """Return the warning for addresses with the same `fault`, a phrase that follows the first address."""
     distinct_names = dict.fromkeys(redirect.node.name for redirect in group)
     first, *others = distinct_names
     message = f"clients that need {first} are sent to {group[0].address}, {fault}."

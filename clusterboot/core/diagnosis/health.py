@@ -136,7 +136,7 @@ def faults_among(warnings: Iterable[Problem]) -> list[Problem]:
 
 
 def faults_for_monitors(warnings: Iterable[Problem]) -> list[Problem]:
-    """Like `faults_among`, but without the warnings about a shape that the user has chosen."""
+    """Like `faults_among`, but without the warnings about what the user may have chosen."""
     return [problem for problem in faults_among(warnings) if problem.lasting is not Lasting.BY_DESIGN]
 
 

@@ -8,14 +8,14 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 
 from clusterboot.base.x509 import Certificate
-from clusterboot.core.application import addresses, announced_ports
+from clusterboot.core.application import addresses, announced_ports, hostnames
 from clusterboot.core.application.certificates import client_expiry_warnings, expiry_warnings
 from clusterboot.core.application.families import mixed_family_warnings
 from clusterboot.core.control.other_run import with_many_clients
 from clusterboot.core.nodes.views import Views, to_int
 from clusterboot.core.observe.local_addresses import reached_directly, taken_by_others
 from clusterboot.core.observe.look import look_at
-from clusterboot.core.observe.reachable import MAX_PROBES, PROBE_SECONDS, reachable_among
+from clusterboot.core.observe.reachable import MAX_PROBES, PROBE_SECONDS, reachable_among, unresolved_among
 from clusterboot.errors import Kind, Problem, warning
 from clusterboot.topology import Topology
 from clusterboot.topology.address import MAX_PORT
@@ -39,6 +39,7 @@ async def access_warnings(fleet: Asker, topology: Topology, views: Views, until:
             else:
                 chains = await _tls_port_chains(views)
             warnings = await _address_warnings(fleet, topology, views, chains)
+            warnings += await _hostname_warnings(topology, views, chains)
     except TimeoutError:
         message = "could not check addresses and certificates within the timeout."
         return [warning("not-compared", message, kind=Kind.NOTE)]
@@ -56,12 +57,8 @@ async def _address_warnings(fleet: Asker, topology: Topology, views: Views, chai
         again = await look_at(fleet, views)
         redirects = addresses.find_redirects(topology, again.views)
     tls_warnings: list[Problem] = []
-    tls = topology.tls
-    if tls:
-        verified_certificates = {}
-        if tls.verify and not tls.server_name:  # only then are the names in a certificate checked
-            verified_certificates = {name: chain[0] for name, chain in chains.items() if chain}
-        tls_warnings += addresses.tls_address_warnings(redirects, verified_certificates)
+    if topology.tls:
+        tls_warnings += addresses.tls_address_warnings(redirects, _verified(topology, chains))
         # `tls_address_warnings` has covered the redirects to plaintext ports.
         redirects = [redirect for redirect in redirects if not redirect.is_plaintext]
     else:
@@ -79,6 +76,20 @@ async def _address_warnings(fleet: Asker, topology: Topology, views: Views, chai
         *mixed_family_warnings(hosts, views),
         *tls_warnings,
     ]
+
+
+async def _hostname_warnings(topology: Topology, views: Views, chains: Chains) -> list[Problem]:
+    redirects = hostnames.redirects_to_names(topology, views)
+    unresolved = await unresolved_among({redirect.address.host for redirect in redirects})
+    return list(hostnames.hostname_warnings(redirects, unresolved, _verified(topology, chains)))
+
+
+def _verified(topology: Topology, chains: Chains) -> dict[str, Certificate]:
+    """Return each node's certificate, if clients check that it covers the address to which they are sent."""
+    tls = topology.tls
+    if tls is None or not tls.verify or tls.server_name:
+        return {}
+    return {name: chain[0] for name, chain in chains.items() if chain}
 
 
 async def planned_port_warnings(

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
+from contextlib import suppress
 from math import inf
 
 from clusterboot.base.addresses import Endpoint
@@ -11,13 +12,15 @@ from clusterboot.core.diagnosis.overdue_pongs import doubtful_addresses, with_mi
 from clusterboot.core.nodes.views import Views
 from clusterboot.topology.address import MAX_PORT
 from clusterboot.wire.ask import Asker, now, with_distance
-from clusterboot.wire.resolve import probe_port
+from clusterboot.wire.resolve import probe_port, resolve
 
 # Long enough for TCP to resend a lost SYN once.
 PROBE_SECONDS = 1.5
 _MIN_PROBE_SECONDS = 0.1
 # Max concurrent probes. Their sockets must fit within the open files that `wire/open_files` reserves.
 MAX_PROBES = 64
+# A working name server answers within milliseconds. A slow one must not hold up the run.
+_LOOKUP_SECONDS = 0.25
 
 
 async def reachable_among(endpoints: Sequence[Endpoint], seconds: float = PROBE_SECONDS) -> set[Endpoint]:
@@ -36,6 +39,24 @@ async def reachable_among(endpoints: Sequence[Endpoint], seconds: float = PROBE_
 
     results = await asyncio.gather(*(is_open(endpoint) for endpoint in endpoints))
     return {endpoint for endpoint, accepts in zip(endpoints, results, strict=True) if accepts}
+
+
+async def unresolved_among(hostnames: Collection[str]) -> set[str]:
+    """Return the hostnames whose lookup fails. A lookup that takes too long has not failed."""
+    unresolved = set()
+    gate = asyncio.Semaphore(MAX_PROBES)
+
+    async def look_up(hostname: str) -> None:
+        async with gate:
+            try:
+                await resolve(hostname, port=0)
+            except OSError:
+                unresolved.add(hostname)
+
+    with suppress(TimeoutError):
+        async with asyncio.timeout(_LOOKUP_SECONDS):
+            await asyncio.gather(*map(look_up, hostnames))
+    return unresolved
 
 
 async def find_misdirected(fleet: Asker, views: Views, until: float | None) -> Views:

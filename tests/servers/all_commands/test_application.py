@@ -352,3 +352,32 @@ def test_nodes_whose_certificates_have_only_names_give_out_those_names(scene):
     paste(problem)
     assert hosts_for_clients(scene.nodes) == {"localhost"}
     assert warnings("address-unusable") == []
+
+
+@pytest.mark.parametrize("server_kind", ["redis70", "valkey91"], indirect=True)
+def test_a_hostname_that_does_not_resolve_is_named_from_the_dry_run_on(scene):
+    name = f"{'x' * 64}.test"  # a label this long fails without a query to any name server
+    scene.start(3, "--cluster-announce-hostname", name, "--cluster-preferred-endpoint-type", "hostname")
+    for words in (("up", FILE, "--dry-run"), ("up", FILE), ("status", FILE)):
+        [problem] = warnings("address-unusable", *words)
+        assert (
+            f"sent to {name}:{scene.nodes.ports[0]}, which this machine cannot resolve" in problem["message"]
+        )
+    run("status", FILE, "--strict", exit=6)
+    run("status", FILE, "--check")
+    scene.on_all(scene.nodes.ok, "CONFIG", "SET", "cluster-announce-hostname", "localhost")
+    run("status", FILE, "--strict")
+
+
+@pytest.mark.parametrize("server_kind", ["valkey80-tls"], indirect=True)
+def test_a_hostname_that_the_certificate_lacks_is_named(scene):
+    pki = Pki(Path.cwd())
+    cert, _key = pki.issue("node", ips=["127.0.0.1"])
+    announcing = ("--cluster-announce-hostname", "localhost", "--cluster-preferred-endpoint-type", "hostname")
+    scene.start(2, *pki.server_options, *announcing)
+    scene.servers.folder.joinpath("ca.pem").write_bytes(pki.ca.read_bytes())
+    [problem] = warnings("address-unusable", "up", FILE)
+    assert re.search(r"localhost:\d+, which its TLS certificate does not cover", problem["message"])
+    pki.issue("node", ips=["127.0.0.1"], names=["localhost"])
+    scene.on_all(scene.nodes.ok, "CONFIG", "SET", "tls-cert-file", cert)
+    assert warnings("address-unusable") == []
