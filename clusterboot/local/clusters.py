@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from clusterboot.base.addresses import is_loopback
+from clusterboot.base.addresses import Endpoint, is_loopback
 from clusterboot.base.command_lines import DOWN
 from clusterboot.disk import records
 from clusterboot.disk.records import Record
@@ -36,7 +36,7 @@ class SpawnResult(NamedTuple):
     empty if all servers were already running. `keys_loaded` means that all local servers were restarted with
     their saved keys. `data_kept` means that the keys stay on disk until 'down' runs without --keep-data.
     `warnings` are about running servers that differ from the topology. `certificates` are the files that were
-    created for the topology's `tls`.
+    created for the topology's `tls`. `foreign` are the nodes at whose address some other server answered.
     """
 
     names: tuple[str, ...] = ()
@@ -45,6 +45,7 @@ class SpawnResult(NamedTuple):
     data_kept: bool = False
     warnings: tuple[Problem, ...] = ()
     certificates: tuple[Path, ...] = ()
+    foreign: tuple[str, ...] = ()
 
 
 def spawn(
@@ -82,7 +83,10 @@ def spawn(
     has_tls = topology.tls is not None
     silent_nodes = [node for node in local_nodes if not any_server_answers(node.host, node.port, tls=has_tls)]
     warnings = spawn_plan.difference_warnings(topology, local_nodes, recorded.nodes, passwords)
-    nothing_started = SpawnResult(data_kept=recorded.data_kept, warnings=warnings)
+    own_endpoints = {node.endpoint for node in recorded.nodes if node.running}
+    answering = [node for node in local_nodes if node not in silent_nodes]
+    foreign = tuple(node.name for node in answering if Endpoint(node.host, node.port) not in own_endpoints)
+    nothing_started = SpawnResult(data_kept=recorded.data_kept, warnings=warnings, foreign=foreign)
     if not silent_nodes:
         return nothing_started
     spawn_plan.check_spawnable(topology, file, silent_nodes, passwords)
@@ -119,6 +123,7 @@ def spawn(
         data_kept=data_kept,
         warnings=warnings,
         certificates=certificates,
+        foreign=foreign,
     )
 
 

@@ -14,7 +14,8 @@ from typing import TYPE_CHECKING, Annotated
 
 from clusterboot import render
 from clusterboot.base.addresses import is_loopback
-from clusterboot.base.command_lines import DOWN, REBALANCE
+from clusterboot.base.causes import Cause
+from clusterboot.base.command_lines import DOWN, REBALANCE, STATUS
 from clusterboot.base.passwords import mask_command
 from clusterboot.base.wording import count_of, join_words
 from clusterboot.cli import parameters
@@ -332,10 +333,21 @@ def _connect_hint(result: UpResult, credentials: Mapping[str, Credential]) -> st
     return f"connect: {line}"
 
 
+def _offering_other_ports(problem: Problem, spawned: SpawnResult) -> Problem:
+    """Replace the advice to adapt a server that is probably unrelated, such as the machine's own Redis."""
+    looks_unrelated = problem.cause in Cause.CLUSTER_DISABLED | Cause.WRONG_LOGIN | Cause.NOT_REDIS
+    if not looks_unrelated or problem.node not in spawned.foreign:
+        return problem
+    hint = "choose other ports in the topology, because --spawn did not start this server. "
+    return problem.with_hint(f"{hint}If it is meant to join, see '{STATUS}'")
+
+
 def _fail(shell: Shell, error: ClusterbootError, spawned: SpawnResult | None) -> Exit:
     """Print why a run failed. The JSON and the job summary also include what the run had done so far."""
     from clusterboot.core.results import UpResult
 
+    if spawned:
+        error.problems = tuple(_offering_other_ports(problem, spawned) for problem in error.problems)
     if spawned and spawned.names:
         first, *others = error.problems
         keep_data = " --keep-data" if spawned.data_kept else ""

@@ -49,6 +49,19 @@ def test_each_topology_from_stdin_has_its_own_servers(any_server: str, tmp_path:
         assert len(run("ls", "-o", "json").json()["clusters"]) == 1 - stopped
 
 
+@pytest.mark.parametrize("password", ["", "its own"])
+def test_other_ports_are_offered_if_the_machines_own_server_has_one(any_server, start, tmp_path, password):
+    own = start(1, kind=any_server, extra=("--cluster-enabled", "no"))
+    own.ok(0, "CONFIG", "SET", "requirepass", password)
+    first, *others = (f"127.0.0.1:{port}" for port in free_ports(4))
+    file = _file(tmp_path, any_server, [*own.addresses, *others])
+    [problem] = problems(run("up", file, "--spawn", "-o", "json", exit=5))
+    assert problem["node"] == own.addresses[0]
+    assert problem["hint"].startswith("choose other ports in the topology, because --spawn did not start")
+    run("up", _file(tmp_path, any_server, [first, *others]), "--spawn")
+    assert len(run("down", file, "-o", "json").json()["stopped"]) == 4
+
+
 @pytest.mark.smoke
 def test_spawned_servers_are_listed_and_stopped(server_kind: str, start: Start, tmp_path: Path) -> None:
     """A node that is already running is not changed."""
