@@ -16,17 +16,18 @@ from __future__ import annotations
 
 import os
 import warnings
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 from contextlib import ExitStack, suppress
+from functools import partial
+from itertools import chain
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import pytest
 
 if TYPE_CHECKING:
     from clusterboot.api.cluster import RedisCluster
     from clusterboot.api.fixture import FixtureLock, FixtureOptions
-    from clusterboot.api.under_run import Choice
 
 # Each option's metavar and help text, by name.
 _OPTIONS = {
@@ -45,6 +46,8 @@ _FLAGS = {"tls": "use TLS, with new certificates", "auth": "require a random pas
 _CONFIG_HELP = "a setting for all servers, as NAME=VALUE; can be repeated"
 # `run` sets these, and so do jobs that pass on the outputs of the GitHub Action.
 _CLUSTER_VARIABLES = ("CLUSTERBOOT_TOPOLOGY", "CLUSTERBOOT_NODES", "CLUSTERBOOT_URL", "REDIS_CLUSTER_NODES")
+# What `getini` raises for a value of the wrong type. UsageError has replaced the others in pytest 9.2.
+_WRONG_TYPE = (TypeError, ValueError, pytest.UsageError)
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -75,7 +78,8 @@ class _Session(NamedTuple):
 
 
 _SESSION = pytest.StashKey[_Session]()
-_CHOICE = pytest.StashKey["Choice | None"]()
+_ENVIRONMENT = pytest.StashKey[dict[str, str]]()
+_NOTE = pytest.StashKey[str]()
 _LAST_CLEANED = pytest.StashKey["RedisCluster"]()
 # The ID of the last finished test that asked for the cluster.
 _LAST_USER = pytest.StashKey[str]()
@@ -84,44 +88,24 @@ _AWAITS_CLEANING = pytest.StashKey[bool]()
 
 
 def pytest_sessionstart(session: pytest.Session) -> None:
-    """Choose the cluster before a test can change the environment. With -q, print the header's note."""
-    config = session.config
-    note = pytest_report_header(config)
-    terminal = config.pluginmanager.get_plugin("terminalreporter")
-    if not note or not terminal or config.option.collectonly:  # programs read the output of --collect-only
-        return
-    if terminal.no_header or not terminal.showheader:
-        terminal.write_line(note)
+    """Read the variables that name a cluster, before a test can change them."""
+    variables = {name: os.environ[name] for name in _CLUSTER_VARIABLES if os.environ.get(name)}
+    session.config.stash[_ENVIRONMENT] = variables
 
 
-def pytest_report_header(config: pytest.Config) -> str | None:
-    """Say so if the environment names a cluster that the fixtures do not use."""
-    choice = _choice(config)
-    return choice.note if choice and choice.note else None
+@pytest.hookimpl(hookwrapper=True)
+def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, Any, None]:
+    """Attach the note about the chosen cluster to a report, because only reports leave an xdist worker."""
+    outcome = yield
+    if note := item.config.stash.get(_NOTE, ""):
+        outcome.get_result().clusterboot_note = note
 
 
-def _choice(config: pytest.Config) -> Choice | None:
-    """Return what the fixtures take from `clusterboot run`. Later calls return the same."""
-    if _CHOICE in config.stash:
-        return config.stash[_CHOICE]
-    config.stash[_CHOICE] = None
-    variable = next((name for name in _CLUSTER_VARIABLES if os.environ.get(name)), None)
-    if variable is None:
-        return None
-    from clusterboot.api.under_run import choose
-    from clusterboot.errors import ClusterbootError
-
-    try:
-        options = _read_options(config)
-    except (ClusterbootError, TypeError, ValueError):  # fail only the tests that need a cluster
-        return None
-    given = ["redis_cluster_topology"] if options.topology else options.server_options
-    # pytest-xdist marks its workers with `workerinput`, and their controller has the plugin "dsession".
-    has_workers = hasattr(config, "workerinput") or config.pluginmanager.has_plugin("dsession")
-    claims = ExitStack()
-    config.add_cleanup(claims.close)
-    config.stash[_CHOICE] = choose(variable, given, options.topology, claims, has_workers=has_workers)
-    return config.stash[_CHOICE]
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
+    """Say so if tests have used the fixtures, but not the cluster that the environment names."""
+    reports = chain.from_iterable(terminalreporter.stats.values())
+    for note in sorted({getattr(report, "clusterboot_note", "") for report in reports} - {""}):
+        terminalreporter.write_line(note)
 
 
 @pytest.hookimpl(hookwrapper=True, tryfirst=True)
@@ -228,12 +212,14 @@ def _clean(cluster: RedisCluster, config: pytest.Config) -> None:
 
     config.stash[_AWAITS_CLEANING] = False
     config.stash[_LAST_CLEANED] = cluster
-    notice = clean(cluster)
-    if notice is None:
-        return
+    if notice := clean(cluster):
+        _warn(config, "clean_redis_cluster", notice)
+
+
+def _warn(config: pytest.Config, fixture: str, notice: str) -> None:
     # Record a warning without raising it, so that "-W error" does not fail an innocent test. pytest prints
     # equal warnings once, even if they come from several workers, below the names of their tests.
-    warning = warnings.WarningMessage(UserWarning(notice), UserWarning, "clean_redis_cluster", lineno=0)
+    warning = warnings.WarningMessage(UserWarning(notice), UserWarning, fixture, lineno=0)
     test_id = config.stash.get(_LAST_USER, "")
     arguments = {"warning_message": warning, "when": "runtest", "nodeid": test_id, "location": None}
     config.hook.pytest_warning_recorded.call_historic(kwargs=arguments)
@@ -244,16 +230,22 @@ def _open_session(config: pytest.Config) -> _Session:
     if _SESSION in config.stash:
         return config.stash[_SESSION]
     from clusterboot.api.fixture import ready_cluster
+    from clusterboot.api.under_run import choose
     from clusterboot.errors import ClusterbootError
 
     with ExitStack() as stack:
         try:
             options = _read_options(config)
-            cluster, lock = stack.enter_context(ready_cluster(options, _choice(config)))
+            environment = config.stash.get(_ENVIRONMENT, {})
+            is_worker = hasattr(config, "workerinput")  # set by pytest-xdist
+            choice = choose(environment, options.server_options, options.topology, stack, is_worker=is_worker)
+            config.stash[_NOTE] = choice.note
+            warn = partial(_warn, config, "redis_cluster")
+            cluster, lock = stack.enter_context(ready_cluster(options, choice, warn))
             session_stack = stack.pop_all()  # so that the cluster outlives this block
             config.stash[_SESSION] = _Session(cluster=cluster, reason="", lock=lock, stack=session_stack)
         except ClusterbootError as error:
-            # Store the failure too, so that later calls do not try again. `stack` is empty here.
+            # Store the failure too, so that later calls do not try again.
             config.stash[_SESSION] = _Session(cluster=None, reason=str(error), lock=None, stack=stack)
     return config.stash[_SESSION]
 
@@ -265,9 +257,14 @@ def _read_options(config: pytest.Config) -> FixtureOptions:
     try:
         tls = config.getoption("redis_cluster_tls") or config.getini("redis_cluster_tls")
         auth = config.getoption("redis_cluster_auth") or config.getini("redis_cluster_auth")
-    except (ValueError, TypeError):
+    except _WRONG_TYPE:
         message = "redis_cluster_tls and redis_cluster_auth must be true or false."
         raise usage_error(message, "correct the setting") from None
+    try:
+        settings = config.getini("redis_cluster_config")
+    except _WRONG_TYPE:
+        message = "redis_cluster_config must be a list of strings."
+        raise usage_error(message, 'use a form such as ["maxmemory=64mb"]') from None
     security = SecurityOptions(
         tls=tls,
         auth=auth,
@@ -282,7 +279,7 @@ def _read_options(config: pytest.Config) -> FixtureOptions:
         replicas=_option(config, "replicas"),
         server=_path_option(config, "server"),
         topology=_path_option(config, "topology"),
-        config=(*config.getini("redis_cluster_config"), *config.getoption("redis_cluster_config")),
+        config=(*settings, *config.getoption("redis_cluster_config")),
         security=security,
         timeout=_option(config, "timeout"),
         directories=(_ini_directory(config), config.invocation_params.dir),
@@ -302,8 +299,25 @@ def _option(config: pytest.Config, name: str) -> str | None:
     """Return an option from the command line or else the ini file, or None if it is unset or empty."""
     value = config.getoption(f"redis_cluster_{name}")
     if value is None:
-        value = config.getini(f"redis_cluster_{name}")
+        value = _setting_text(config, f"redis_cluster_{name}")
     return value or None
+
+
+def _setting_text(config: pytest.Config, name: str) -> str | None:
+    """Return a setting as text, even if it is a number in one of pytest 9's tables with TOML types.
+
+    Before 9.2, pytest cannot declare a setting that takes both 3 and "3".
+    """
+    try:
+        text: str | None = config.getini(name)
+    except _WRONG_TYPE:
+        import tomllib
+
+        assert config.inipath is not None, "only a file has types"
+        document = tomllib.loads(config.inipath.read_text(encoding="utf-8"))
+        table = document.get("pytest") or document["tool"]["pytest"]  # in pytest.toml, or in pyproject.toml
+        return str(table[name])
+    return text
 
 
 def _file_option(config: pytest.Config, name: str) -> Path | None:

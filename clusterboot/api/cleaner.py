@@ -71,15 +71,16 @@ class Cleaner:
         return notice
 
     @contextmanager
-    def borrowed(self) -> Iterator[None]:
+    def borrowed(self, on_keys_lost: Callable[[], None]) -> Iterator[None]:
         """Heal a cluster that other programs use too, before and after the block. Raises ClusterbootError.
 
-        The keys stay. The block's libraries, settings and users do not, or the next run of the same suite
-        would fail to create them.
+        The keys stay, unless the cluster has to be started again. The block's libraries, settings and users
+        do not stay, or the next run of the same suite would fail to create them.
         """
         try:
             self._run(self._heal)
         except ClusterbootError:
+            on_keys_lost()
             self._start_again()
         found = self._last_working_setups = self._keeper.wanted
         pid = os.getpid()
@@ -88,17 +89,24 @@ class Cleaner:
         finally:
             if os.getpid() == pid:  # a forked child leaves the block too when it exits
                 with suppress(ClusterbootError):  # the tests are over, and the next borrower tries again
-                    self._give_back(found)
+                    self._give_back(found, on_keys_lost)
 
-    def _give_back(self, found: Setups) -> None:
+    def _give_back(self, found: Setups, on_keys_lost: Callable[[], None]) -> None:
         async def go_back(fleet: Asker) -> None:
             await self._keeper.go_back(fleet, found, running_names(self._own_servers()))
 
-        try:
+        def undo_and_heal() -> None:
             self._run(go_back)  # first, because a setting may keep the cluster from healing
             self._run(self._heal)
+
+        try:
+            try:
+                undo_and_heal()
+            except ClusterbootError:  # a server that was down or paused may still have had such a setting
+                undo_and_heal()
             self._run(go_back)  # for the servers that were down
         except ClusterbootError:
+            on_keys_lost()
             self._keeper.wanted = self._last_working_setups = found
             self._start_again()
 

@@ -12,6 +12,7 @@ import tempfile
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager, nullcontext, suppress
+from functools import partial
 from math import inf
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
@@ -59,26 +60,26 @@ class FixtureOptions(NamedTuple):
 
 @contextmanager
 def ready_cluster(
-    options: FixtureOptions, choice: Choice | None = None
+    options: FixtureOptions, choice: Choice, warn: Callable[[str], None]
 ) -> Iterator[tuple[RedisCluster, FixtureLock | None]]:
     """Yield a Ready cluster and its lock. Raises ClusterbootError.
 
-    If the options name a topology file, the cluster is the running cluster of that file. Otherwise it is a
-    throwaway cluster, which is new unless `choice` says otherwise, and the lock is None.
+    The cluster is that of `choice`, or else the running cluster of a topology file in the options, or else a
+    new throwaway cluster. Only the cluster of a topology file has a lock.
     """
-    if choice and choice.record:
+    if options.topology and options.server_options:
+        hint = "remove the other redis_cluster options"
+        raise usage_error("with a topology, the fixture does not start any servers.", hint)
+    if choice.record:
         with hints_for(None, PYTEST):
             timeout = _parse_timeout(options.timeout)
-        provide = borrow_cluster if choice.is_claimed else copy_cluster
+        provide = partial(borrow_cluster, warn=warn) if choice.is_claimed else copy_cluster
         with provide(choice.record, timeout) as cluster:
             yield cluster, None
         return
     if options.topology is not None:
         file = Path(options.topology)
         with hints_for(file, PYTEST):
-            if options.server_options:
-                hint = "remove the other redis_cluster options"
-                raise usage_error("with a topology, the fixture does not start any servers.", hint)
             cluster, lock = _running_cluster(file, _parse_timeout(options.timeout))
         with lock, closing(cluster):
             yield cluster, lock
@@ -145,7 +146,7 @@ def _parse_int(name: str, text: str) -> int:
     try:
         return int(text)
     except ValueError:
-        message = f"redis-cluster-{name} must be a number, not {text!r}."
+        message = f"redis-cluster-{name} must be a whole number, not {text!r}."
         raise usage_error(message, "use a number such as 3") from None
 
 

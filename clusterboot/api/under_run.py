@@ -1,13 +1,14 @@
-"""The pytest fixtures under `clusterboot run`: which cluster they use, and what pytest's header says.
+"""The pytest fixtures under `clusterboot run`: which cluster they use, and what pytest's summary says.
 
 One pytest process at a time uses the cluster of `run`. All others start a copy, because a fault or a flush
-would hit the tests of another process. Waiting instead would hang a pytest that a test has started.
+would hit the tests of another process. Waiting instead would hang a pytest that a test has started. Only
+processes that all name the cluster with a topology file share it, because they take turns (`api/fixture`).
 """
 
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import NamedTuple
@@ -21,10 +22,12 @@ from clusterboot.testing.run_record import RunRecord, find_record
 
 _NOT_USED = "clusterboot: the fixtures do not use the cluster of 'clusterboot run'"
 _COPY = "one with the same server and settings"
+_TAKEN = f"{_NOT_USED}, because another pytest is using it; they start {_COPY}"
+_KEYS_LOST = "the cluster of 'clusterboot run' could not be healed, so it was started again without its keys."
 
 
 class Choice(NamedTuple):
-    """What the fixtures take from `run`, and the `note` for pytest's header.
+    """What the fixtures take from `run`, and the `note` for pytest's summary.
 
     Without a `record`, they take nothing. With one, they use the cluster if `is_claimed`, and else copy it.
     """
@@ -35,34 +38,57 @@ class Choice(NamedTuple):
 
 
 def choose(
-    variable: str, options: list[str], topology: str | None, claims: ExitStack, *, has_workers: bool
+    environment: Mapping[str, str],
+    options: list[str],
+    topology: str | None,
+    claims: ExitStack,
+    *,
+    is_worker: bool,
 ) -> Choice:
-    """Decide for a pytest process in which the environment `variable` names a cluster.
+    """Decide which cluster a pytest process uses. `environment` has the variables that name a cluster.
 
-    `options` are the given options that describe a cluster, and `topology` is the value of one of them. A
+    `options` are the given options for a throwaway cluster, and `topology` is the option for a running one. A
     claim on the cluster of `run` lasts until `claims` closes.
     """
-    file = os.environ.get("CLUSTERBOOT_TOPOLOGY")
+    file = environment.get("CLUSTERBOOT_TOPOLOGY")
     record = find_record(Path(file)) if file else None
+    if topology:
+        return _choose_with_topology(Path(topology), record, claims)
     if record is None:
-        if topology:
-            return Choice()
-        note = f"clusterboot: the fixtures do not use the cluster in {variable}, because they find no live "
-        note += "'clusterboot run' for it; redis_cluster_topology would use it, and delete its keys"
-        return Choice(note=note)
-    if topology and Path(os.path.realpath(topology)).parent == record.directory:
-        return Choice()  # it is the cluster of `run`, shared like any running cluster
+        return Choice(note=_no_run_note(environment))
     if options:
         return Choice(note=f"{_NOT_USED}, because {join_words(options)} {inflect('is', options)} set")
-    if has_workers:
+    if is_worker:
         return Choice(record, note=f"{_NOT_USED}; each xdist worker starts {_COPY}")
-    if not record.claim(claims):
-        return Choice(record, note=f"{_NOT_USED}, because another pytest is using it; they start {_COPY}")
+    if not record.claim(claims, shared=False):
+        return Choice(record, note=_TAKEN)
     return Choice(record, is_claimed=True)
 
 
+def _choose_with_topology(file: Path, own_run: RunRecord | None, claims: ExitStack) -> Choice:
+    """If `file` names the cluster of a `run`, share it only with processes that take turns on it too."""
+    record = own_run if own_run and own_run.has_node_of(file) else find_record(file)
+    if record:
+        return Choice() if record.claim(claims, shared=True) else Choice(record, note=_TAKEN)
+    if own_run:
+        return Choice(note=f"{_NOT_USED}, because redis_cluster_topology is set")
+    return Choice()
+
+
+def _no_run_note(environment: Mapping[str, str]) -> str:
+    if not environment:
+        return ""
+    variable, *_ = environment
+    return (
+        f"clusterboot: the fixtures do not use the cluster in {variable}, because they find no live "
+        "'clusterboot run' of this version for it; redis_cluster_topology would use it, and delete its keys"
+    )
+
+
 @contextmanager
-def borrow_cluster(record: RunRecord, timeout: float | None) -> Iterator[RedisCluster]:
+def borrow_cluster(
+    record: RunRecord, timeout: float | None, warn: Callable[[str], None]
+) -> Iterator[RedisCluster]:
     """Yield the cluster of `run` once it is Ready, and leave it running. Raises ClusterbootError."""
     from clusterboot.api.cleaner import Cleaner
 
@@ -70,7 +96,7 @@ def borrow_cluster(record: RunRecord, timeout: float | None) -> Iterator[RedisCl
         with hints_for(None, PYTEST):
             servers = record.running_cluster(timeout)
             cleaner = Cleaner(servers, record.setups)
-            stack.enter_context(cleaner.borrowed())
+            stack.enter_context(cleaner.borrowed(on_keys_lost=lambda: warn(_KEYS_LOST)))
         yield stack.enter_context(open_cluster(servers, cleaner))
 
 
@@ -82,4 +108,4 @@ def copy_cluster(record: RunRecord, timeout: float | None) -> Iterator[RedisClus
         try:
             yield cluster
         finally:
-            record.hand_in_logs(servers, label=os.environ.get("PYTEST_XDIST_WORKER", "pytest"))
+            record.add_other_logs(servers, label=os.environ.get("PYTEST_XDIST_WORKER", "pytest"))

@@ -33,7 +33,8 @@ CLUSTER_METHODS: OptionNames = {**PYTHON, f"'{HEAL}'": "cluster.heal()"}
 PYTEST: OptionNames = {
     **PYTHON,
     SETTINGS: "redis_cluster_config",
-    **{f"--{name}": f"--redis-cluster-{name}" for name in ("timeout", "server PATH", *_SECURITY)},
+    "--server PATH": "--redis-cluster-server=PATH",  # after a space, pytest would take PATH for a test path
+    **{f"--{name}": f"--redis-cluster-{name}" for name in ("timeout", *_SECURITY)},
 }
 ACTION: OptionNames = {f"--{name}": name for name in _SECURITY}
 

@@ -15,6 +15,8 @@ from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
+from clusterboot import __version__
+from clusterboot.base.addresses import is_loopback
 from clusterboot.disk import topology_file
 from clusterboot.errors import ClusterbootError
 from clusterboot.local.binary import Binary
@@ -24,12 +26,10 @@ from clusterboot.local.own_servers import own_servers
 from clusterboot.local.settings import Setting
 from clusterboot.testing.security import SecurityOptions
 from clusterboot.testing.setups import Item, Setups
-from clusterboot.testing.throwaway import PASSWORD_FILE, TOPOLOGY_FILE, ThrowawayCluster
+from clusterboot.testing.throwaway import PASSWORD_FILE, TOPOLOGY_FILE, ThrowawayCluster, directory_error
 from clusterboot.topology import Topology
 
 _RECORD = "run.json"
-# `run` and pytest may come from different installations. A record in another format is not used.
-_FORMAT = 1
 # Has a directory with the server logs of each cluster that pytest has started in addition.
 _OTHER_LOGS = "other-logs"
 
@@ -64,24 +64,39 @@ class RunRecord:
         cluster.attach(self.directory, self.server_settings)
         return cluster
 
-    def claim(self, claims: ExitStack) -> bool:
-        """Reserve the cluster until `claims` closes or this process dies. Return False if it is taken."""
+    def has_node_of(self, file: Path) -> bool:
+        """Whether a topology file lists one of this cluster's nodes. With fixed ports, any file can."""
+        if not file.is_file():  # a pipe can be read only once
+            return False
+        ports = {node.port for node in self.topology.nodes}
+        try:
+            nodes = topology_file.read(file).nodes
+        except ClusterbootError:  # the fixtures report that when they read the file
+            return False
+        return any(is_loopback(node.host) and node.port in ports for node in nodes)
+
+    def claim(self, claims: ExitStack, *, shared: bool) -> bool:
+        """Reserve the cluster until `claims` closes or this process dies. Return False if it is taken.
+
+        Processes that take turns on the cluster can hold `shared` claims together.
+        """
+        mode = fcntl.LOCK_SH if shared else fcntl.LOCK_EX
         try:
             record = claims.enter_context((self.directory / _RECORD).open("r+b"))
-            fcntl.flock(record, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            fcntl.flock(record, mode | fcntl.LOCK_NB)
         except OSError:
             return False
         return True
 
-    def hand_in_logs(self, cluster: ThrowawayCluster, label: str) -> None:
-        """Give `run --keep-logs` the logs of another cluster, unless `run` has already ended."""
+    def add_other_logs(self, cluster: ThrowawayCluster, label: str) -> None:
+        """Store the logs of another cluster for `run --keep-logs`, unless `run` has already ended."""
         with suppress(OSError):
             (self.directory / _OTHER_LOGS).mkdir(exist_ok=True)
             cluster.copy_logs(self.directory / _OTHER_LOGS / f"{label}-{os.getpid()}")
 
 
 def copy_other_logs(cluster: ThrowawayCluster, directory: Path) -> None:
-    """Copy the logs that were handed in to the `run` of this cluster. Raises OSError."""
+    """Copy the logs from `RunRecord.add_other_logs`. Raises OSError."""
     source = cluster.directory / _OTHER_LOGS
     for logs in source.glob("*"):
         shutil.copytree(logs, directory / logs.name, dirs_exist_ok=True)
@@ -90,7 +105,7 @@ def copy_other_logs(cluster: ThrowawayCluster, directory: Path) -> None:
 def write_record(cluster: ThrowawayCluster, setups: Setups) -> None:
     """Describe the formed cluster of `run`. Raises UsageError."""
     document = {
-        "format": _FORMAT,
+        "version": __version__,
         "addresses": cluster.addresses,
         "binary": cluster.binary,
         "settings": cluster.settings,
@@ -99,13 +114,19 @@ def write_record(cluster: ThrowawayCluster, setups: Setups) -> None:
         "setups": {name: list(setup.items()) for name, setup in setups.items()},
     }
     file = cluster.directory / _RECORD
-    topology_file.write(file, json.dumps(document), replace=False)
-    file.chmod(0o600)
+    try:
+        file.touch(0o600)
+        file.write_text(json.dumps(document))
+    except OSError as error:
+        raise directory_error(error) from None
 
 
 def find_record(file: Path) -> RunRecord | None:
-    """Return the record if `file` is the topology of this user's live `run`. Connects to nothing."""
-    with suppress(OSError, ValueError, ClusterbootError):
+    """Return the record if `file` is the topology of this user's live `run`. Connects to nothing.
+
+    `run` and pytest may come from different installations, so a record from another version is ignored.
+    """
+    with suppress(OSError, ValueError, TypeError, KeyError, ClusterbootError):
         directory = throwaway_directory(file)
         if directory is None or directory.stat().st_uid != os.getuid():
             return None
@@ -114,7 +135,7 @@ def find_record(file: Path) -> RunRecord | None:
         document = json.loads((directory / _RECORD).read_bytes())
         topology = topology_file.read(directory / TOPOLOGY_FILE)
         addresses = [node.address for node in topology.nodes]
-        if document["format"] != _FORMAT or document["addresses"] != addresses:
+        if document["version"] != __version__ or document["addresses"] != addresses:
             return None
         no_logins = dict.fromkeys(topology.names, (None, None))
         own_servers(file, topology, no_logins)  # raises unless the guardian is running

@@ -67,6 +67,13 @@ if TYPE_CHECKING:
     from clusterboot.wire.ask import Asker
     from clusterboot.wire.traffic import OnExchange
 
+# The variables of `ThrowawayCluster.environment` that not every cluster has.
+SECURITY_VARIABLES = (
+    "CLUSTERBOOT_PASSWORD",
+    "CLUSTERBOOT_TLS_CA",
+    "CLUSTERBOOT_TLS_CERT",
+    "CLUSTERBOOT_TLS_KEY",
+)
 # Files in the cluster's directory.
 TOPOLOGY_FILE = "topology.yaml"
 PASSWORD_FILE = "password"  # noqa: S105 (not a password)
@@ -161,7 +168,8 @@ def _user_name(user_setting: str) -> str:
     return name.strip("\"'")
 
 
-def _directory_error(error: OSError) -> UsageError:
+def directory_error(error: OSError) -> UsageError:
+    """Return the error for a failure to write to a throwaway cluster's directory."""
     message = f"the servers' directory cannot be used: {os_error_text(error)}."
     hint = "set TMPDIR to a writable directory that has free space"
     return UsageError.of("state-folder", message, hint=hint)
@@ -214,7 +222,7 @@ class ThrowawayCluster:
                 self.directory = self.guardian.directory
                 self._start_servers(ports)
             except OSError as error:
-                raise _directory_error(error) from None
+                raise directory_error(error) from None
             on_error.pop_all()  # there was no error, so the guardian and the claims stay open
         return self
 
@@ -438,7 +446,7 @@ class ThrowawayCluster:
                 own.check_ports()
                 own.start()
             except OSError as error:
-                raise _directory_error(error) from None
+                raise directory_error(error) from None
         wait_for_servers(self._servers, if_starting, self._deadline)
 
     def copy_logs(self, directory: Path) -> None:

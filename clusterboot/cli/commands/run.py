@@ -142,7 +142,7 @@ def run(
                 set_output_timeout(None)  # the timeout covers only forming the cluster
                 if info is not None:
                     _write_info(info, result, cluster)
-                env = {**os.environ, **cluster.environment}
+                env = _command_environment(cluster)
                 check_interrupted()
                 status = guardian_client.execute(user_command, env, cluster.guardian, ignored_signals)
             finally:
@@ -151,6 +151,14 @@ def run(
             return status
 
     return shell.run_command("run", lambda: _report_start_failure(shell, work), error_status=EXIT_FAILED)
+
+
+def _command_environment(cluster: ThrowawayCluster) -> dict[str, str]:
+    """Return the environment for the user's command. It has nothing left of an outer `run`'s cluster."""
+    from clusterboot.testing.throwaway import SECURITY_VARIABLES
+
+    inherited = {name: value for name, value in os.environ.items() if name not in SECURITY_VARIABLES}
+    return inherited | cluster.environment
 
 
 async def _form_and_record(cluster: ThrowawayCluster, shell: Shell) -> UpResult:

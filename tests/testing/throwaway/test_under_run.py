@@ -14,9 +14,12 @@ from pathlib import Path
 import pytest
 
 from clusterboot import throwaway_cluster
+from clusterboot.api.functions import plan_cluster
 from clusterboot.api.under_run import choose
+from clusterboot.errors import ClusterbootError
 from clusterboot.local.cleanup import DIRECTORY_PREFIX
-from clusterboot.testing.run_record import find_record
+from clusterboot.testing.run_record import find_record, write_record
+from clusterboot.testing.security import SecurityOptions
 from tests.conftest import need
 from tests.harness.cli import clusterboot
 from tests.harness.resp import call
@@ -156,46 +159,127 @@ def test_workers_start_clusters_like_that_of_run(pytester: pytest.Pytester, star
     run.check_nothing_left()
 
 
-def test_only_a_live_run_is_trusted_and_one_pytest_at_a_time_gets_its_cluster(
-    pytester: pytest.Pytester,
-    run: Callable[..., pytest.RunResult],
-    start: Start,
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def live_run(start: Start) -> tuple[Running, Path, str]:
+    """Start a run that waits for a line. Return it with its topology file and its only node."""
     script = 'echo "$CLUSTERBOOT_TOPOLOGY"; echo "$CLUSTERBOOT_NODES"; read line'
     live = start(*ONE, "--server", binary(any_kind()), "--", "sh", "-c", script)
-    file, node = Path(live.line()), live.line()
-    call(node, "SET", "key", "kept")
-    monkeypatch.setenv("CLUSTERBOOT_TOPOLOGY", str(file))
-    pytester.makepyfile("def test_it(clean_redis_cluster): assert len(clean_redis_cluster.nodes) == 1")
+    return live, Path(live.line()), live.line()
+
+
+@pytest.mark.smoke
+def test_only_a_live_run_is_trusted_and_only_those_who_take_turns_share_its_cluster(
+    tmp_path: Path, start: Start
+) -> None:
+    live, file, node = live_run(start)
+    own_file = tmp_path / "own.yaml"
+    own_file.write_text(f"version: 1\nnodes: [localhost:{node.rpartition(':')[2]}]")
+
+    def gets(claims: ExitStack, topology: Path | None = None, *, is_worker: bool = False) -> str:
+        environment = {"CLUSTERBOOT_TOPOLOGY": str(file)}
+        choice = choose(environment, [], topology and str(topology), claims, is_worker=is_worker)
+        if choice.record:
+            return "the cluster" if choice.is_claimed else "a copy"
+        return "a turn" if topology else "a new cluster"
+
     with ExitStack() as claims:
-        assert choose("CLUSTERBOOT_TOPOLOGY", [], None, claims, has_workers=False).is_claimed
-        second = run()
-    second.assert_outcomes(passed=1)
-    second.stdout.fnmatch_lines([f"{NOT_USED}, because another pytest is using it; *", "collected 1 item"])
-    assert call(node, "GET", "key") == "kept"
+        assert gets(claims, is_worker=True) == "a copy"
+        assert gets(claims) == "the cluster"
+        assert [gets(claims), gets(claims, file), gets(claims, own_file)] == ["a copy"] * 3
+        assert choose({}, [], str(file), claims, is_worker=False).record, (
+            "as under tox, without the variables"
+        )
+    with ExitStack() as claims:
+        assert [gets(claims, file), gets(claims, own_file, is_worker=True)] == ["a turn"] * 2
+        assert gets(claims) == "a copy"
 
-    pytester.makepyfile("def test_it(): pass")
-    run("-q", "--redis-cluster-tls").stdout.fnmatch_lines([f"{NOT_USED}, because redis_cluster_tls is set"])
-    for option in ("--redis-cluster-timeout=300", f"--redis-cluster-topology={file}"):
-        assert "clusterboot:" not in run(option).stdout.str()
-
-    # A copy has the record but no guardian.
-    copy = pytester.path / f"{DIRECTORY_PREFIX}copy"
+    # A killed job leaves the record, but no guardian.
+    copy = tmp_path / f"{DIRECTORY_PREFIX}copy"
     shutil.copytree(file.parent, copy, symlinks=True, ignore=shutil.ignore_patterns("requests"))
     os.mkfifo(copy / "requests")
     assert find_record(copy / file.name) is None
     assert find_record(Path(shutil.copy(file, file.with_name("other.yaml")))) is None
     record = file.with_name("run.json")
-    newer = json.dumps({**json.loads(record.read_text()), "format": 2})
-    for path, text in ((file, file.read_text().replace("127.0.0.1", "127.0.0.2")), (record, newer)):
+    document = json.loads(record.read_text())
+    for path, text in (
+        (file, file.read_text().replace("127.0.0.1", "127.0.0.2")),
+        (record, json.dumps(document | {"version": "1.99.0"})),
+        (record, json.dumps(document | {"binary": [*document["binary"], "one more field"]})),
+        (record, json.dumps({"format": 1})),
+        (record, "[]"),
+    ):
         original = path.read_text()
         path.write_text(text)
         assert find_record(file) is None
         path.write_text(original)
     assert find_record(file) is not None
     assert live.end(b"\n").exit == 0
-    assert find_record(file) is None
+    with ExitStack() as claims:
+        assert gets(claims) == "a new cluster"
+
+
+def test_a_second_pytest_gets_a_copy_and_only_users_of_the_fixtures_get_a_note(
+    pytester: pytest.Pytester,
+    run: Callable[..., pytest.RunResult],
+    start: Start,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    live, file, node = live_run(start)
+    call(node, "SET", "key", "kept")
+    monkeypatch.setenv("CLUSTERBOOT_TOPOLOGY", str(file))
+    pytester.makepyfile("def test_it(clean_redis_cluster): assert len(clean_redis_cluster.nodes) == 1")
+    with ExitStack() as claims:
+        assert choose(os.environ, [], None, claims, is_worker=False).is_claimed
+        for options in ((), (f"--redis-cluster-topology={file}",)):
+            second = run(*options)
+            second.assert_outcomes(passed=1)
+            second.stdout.fnmatch_lines([f"{NOT_USED}, because another pytest is using it; *"])
+    other = run("-q", "--redis-cluster-primaries=1", "--redis-cluster-replicas=0")
+    other.stdout.fnmatch_lines([f"{NOT_USED}, because redis_cluster_primaries and * are set"])
+    assert call(node, "GET", "key") == "kept"
+    for option in ("--redis-cluster-timeout=300", f"--redis-cluster-topology={file}"):
+        assert "clusterboot:" not in run(option).stdout.str()
+    assert live.end(b"\n").exit == 0
+
+    monkeypatch.delenv("CLUSTERBOOT_TOPOLOGY")
+    monkeypatch.setenv("REDIS_CLUSTER_NODES", node)
+    pytester.makepyfile("def test_it(): pass")
+    assert "clusterboot:" not in run().stdout.str()
+
+
+@pytest.mark.parametrize("moment", ["before the suite", "after the suite"])
+def test_pytest_says_when_the_keys_of_run_are_lost(
+    pytester: pytest.Pytester, start: Start, moment: str
+) -> None:
+    harm = ("ACL", "SETUSER", "default", "-@dangerous")
+    body = f"redis_cluster.client().execute_command(*{harm}, target_nodes='all')"
+    script = "true"
+    if moment == "before the suite":
+        body = "pass"
+        script = f'{sys.executable} -m clusterboot call "$CLUSTERBOOT_TOPOLOGY" -- {shlex.join(harm)}'
+    suite = pytester.makepyfile(f"def test_it(redis_cluster): {body}")
+    script += f" && {shlex.join([*PYTEST, str(suite)])}"
+    ended = start(*ONE, "--server", binary(any_kind()), "--", "sh", "-c", script).end(timeout=300)
+    assert ended.exit == 0, ended
+    assert ended.out.count(b"so it was started again without its keys") == 1
+
+
+def test_a_nested_run_passes_on_nothing_of_the_outer_cluster(start: Start) -> None:
+    options = (*ONE, "--server", str(binary(need("redis70"))))
+    inner = shlex.join([sys.executable, "-m", "clusterboot", "run", *options, "--", "env"])
+    ended = start(*options, "--tls", "--auth", "--", "sh", "-c", f"OUTER=$REDIS_URL {inner}").end(timeout=300)
+    variables = dict(line.partition("=")[::2] for line in ended.out.decode().splitlines())
+    assert not [name for name in variables if name.startswith(("CLUSTERBOOT_PASSWORD", "CLUSTERBOOT_TLS"))]
+    assert variables["REDIS_URL"] == f"redis://{variables['CLUSTERBOOT_NODES']}"
+    assert variables["OUTER"].startswith("rediss://default:")
+
+
+def test_a_record_that_cannot_be_written_points_to_tmpdir() -> None:
+    with plan_cluster(1, 0, str(binary(any_kind())), (), SecurityOptions(), timeout=None) as cluster:
+        cluster.wait()
+        (cluster.directory / "run.json").mkdir()
+        with pytest.raises(ClusterbootError, match="directory cannot be used") as raised:
+            write_record(cluster, {})
+    assert "TMPDIR" in raised.value.problems[0].hint
 
 
 def test_the_keys_of_a_cluster_that_is_not_from_run_are_safe(
