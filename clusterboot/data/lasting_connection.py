@@ -38,8 +38,8 @@ from clusterboot.wire.reply_limit import FreeMemory
 _INFO_SERVER = encode_command(b"INFO", b"server")
 RAW_INFO_REPLICATION = encode_command(b"INFO", b"replication")
 _CLIENT_ID = encode_command(b"CLIENT", b"ID")
-# No client has this ID, so the command only shows whether it is allowed.
-_KILL_NOBODY = encode_command(b"CLIENT", b"KILL", b"ID", b"%d" % (2**63 - 1))
+# The node rejects this ID, but only after it has checked that the command exists and is allowed.
+_KILL_NOBODY = encode_command(b"CLIENT", b"KILL", b"ID", b"x")
 _KILL_RULES = ("+client|id", "+client|kill")
 
 T = TypeVar("T")
@@ -198,7 +198,7 @@ class LastingConnection:
             return client_id
         [reply] = await new.ask("CLIENT KILL", _KILL_NOBODY, count=1)
         self._raise_if_not_run([reply])
-        return reply
+        return reply if isinstance(reply, Rejected) and reply.denied_or_unknown else client_id
 
     @property
     def _is_replaceable(self) -> bool:

@@ -1,7 +1,7 @@
 """A single connection to a node. redis-py connects, packs and sends the commands, and parses the replies.
 
-No other module uses private names of redis-py. This one uses `_AsyncRESP2Parser`, and `_connect`,
-`_host_error`, `_reader` and `_writer` of AbstractConnection.
+This module uses private names of redis-py: `_AsyncRESP2Parser`, and `_connect`, `_host_error`, `_reader` and
+`_writer` of AbstractConnection. The only other one is `_wrap_socket_with_ssl`, which `api/cluster` overrides.
 """
 
 from __future__ import annotations

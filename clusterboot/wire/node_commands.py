@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from typing import Literal, NamedTuple
 
 _NO_KEY = "{no-such-key}"  # a key for probes, which is assumed not to exist
-# These keys are in different slots, so servers reject any command that names both.
+# These keys are in different slots, so cluster nodes reject any command that names both.
 _TWO_KEYS = f"{_NO_KEY} {{nor-this-one}}"
 
 
@@ -77,9 +77,10 @@ _TABLE = {
     "PSYNC": Spec(probe="only-a-permission-check 0 FAILOVER", rules=("+psync", "+replconf")),
     "COMMAND COUNT": Spec("all", probe="", rules=("+command",)),
     "PEXPIRE, PEXPIREAT": Spec(probe=f"{_NO_KEY} x"),
-    # The commands in the next two rows represent all commands that `clusterboot migrate` replays.
-    "LSET, HINCRBY, ZADD, XDEL, SETBIT, SETRANGE": Spec(probe=f"{_NO_KEY} x x", rules=_REPLAY_RULES),
-    "SREM": Spec(probe=f"{_NO_KEY} x", rules=_REPLAY_RULES),
+    # The commands in the next three rows represent all commands that `clusterboot migrate` replays.
+    "LSET, HINCRBY, ZADD, SETBIT, SETRANGE": Spec(probe=f"{_NO_KEY} x x", rules=_REPLAY_RULES),
+    "XADD": Spec(probe=f"{_NO_KEY} x x x", rules=_REPLAY_RULES),
+    "SPOP": Spec(probe=f"{_NO_KEY} x", rules=_REPLAY_RULES),
     "DEL, UNLINK, WATCH": Spec(probe=_TWO_KEYS),
     "SCAN": Spec("command", rules=_READ_RULES),
     "RANDOMKEY": Spec("command", probe="", rules=_READ_RULES),

@@ -6,8 +6,9 @@ import re
 from collections.abc import Iterable, Sequence
 from typing import Self, TypeAlias
 
+from clusterboot.base.acl_lines import setuser_line
 from clusterboot.base.causes import Cause
-from clusterboot.base.command_lines import STATUS, call_line, quote_argument
+from clusterboot.base.command_lines import STATUS, call_line
 from clusterboot.base.wording import join_few
 from clusterboot.errors import Kind, Lasting, NodeFailed, Problem, Remedy, node_problem
 from clusterboot.wire.node_commands import acl_rules_for, command_name
@@ -328,11 +329,9 @@ def _without_repeats(words: Iterable[str]) -> list[str]:
 
 
 def acl_remedy(user: str, rules: Iterable[str]) -> Remedy:
-    """Return the remedy that grants `rules` to a user. Its quoting works in both a shell and redis-cli."""
-    arguments = [quote_argument(word) for word in (user, *rules)]
-    line = "ACL SETUSER " + " ".join(arguments)
+    """Return the remedy that grants `rules` to a user."""
     hint = "run this as an administrator on each node that lacks the permission:"
-    return {"hint": hint, "extra_lines": (line,)}
+    return {"hint": hint, "extra_lines": (setuser_line(user, list(rules)),)}
 
 
 def loading_problem(node: str) -> Problem:

@@ -143,11 +143,7 @@ class _Comparison:
         # Compare only the primary's slots. The replica may have just come from another shard, and may still
         # have that shard's keys.
         slots = primary.slots if primary else Slots()
-        # Count the keys through a view in which the replica owns the slots. Otherwise, `count_keys_by_db` may
-        # set the slots to importing.
-        owner_line = replica.me._replace(slots=slots)
-        as_owner = replace(replica, peers=(owner_line,))
-        counts = await count_keys_by_db(fleet, as_owner, slots)
+        counts = await count_keys_by_db(fleet, replica, slots)
         if any(counts.values()):
             # Without READONLY, a replica redirects every read to its primary.
             await asyncio.gather(

@@ -118,31 +118,41 @@ _BATCH_SLOTS = 500
 async def count_keys(fleet: Asker, view: View, slots: Slots) -> dict[int, int]:
     """Return the number of keys in each non-empty slot of `slots`, in the databases where `view` has keys.
 
-    Some servers hide the keys in slots that they do not own. To count those keys, this briefly sets the slots
-    to importing. That changes the node, so pass such slots only if the run is allowed to make changes.
-    Raises NodeFailed if the node does not answer or rejects a command.
+    This changes nothing, so it misses the keys that some servers hide in slots that they do not own. Raises
+    NodeFailed if the node does not answer or rejects a command.
     """
     totals: Counter[int] = Counter()
     note_progress = progress_counter("count", view.name, *view.databases)
-
-    def add(batch: Iterable[int], replies: Iterable[Reply]) -> None:
-        counts = zip(batch, replies, strict=True)
-        totals.update({slot: keys for slot, keys in counts if isinstance(keys, int) and keys})
-        note_progress()
-
-    hidden = slots - view.accessible_slots if view.hides_unowned_keys else NO_SLOTS
     for database in used_databases(view):
-        for batch in batches(list(slots - hidden), _BATCH_SLOTS):
+        for batch in batches(list(slots), _BATCH_SLOTS):
             replies = await ask_in_db(fleet, view.name, database, *count_commands(batch), raw=True)
-            add(batch, replies)
-    # To count the hidden slots, the node must import them from another primary, and any primary will do. If
-    # it knows no other primary, skip these slots, because no other node owns them.
+            totals.update(_keys_by_slot(batch, replies))
+            note_progress()
+    return dict(totals)
+
+
+async def count_with_hidden_keys(fleet: Asker, view: View, slots: Slots) -> dict[int, int]:
+    """Like `count_keys`, but also count hidden keys, by briefly setting their slots to importing.
+
+    That changes the node, so only a run that holds the cluster's lock may call this.
+    """
+    hidden = slots - view.accessible_slots if view.hides_unowned_keys else NO_SLOTS
+    totals = await count_keys(fleet, view, slots - hidden)
+    note_progress = progress_counter("count hidden", view.name, *view.databases)
+    # The node must import the slots from another primary, and any primary will do. If it knows no other
+    # primary, skip these slots, because no other node owns them.
     other_primary_ids = [peer.id for peer in view.peers if not (peer.myself or peer.is_replica)]
     if view.key_count and other_primary_ids:
         for batch in batches(list(hidden), _BATCH_SLOTS):
             replies = await _count_hidden(fleet, view.name, batch, source_id=other_primary_ids[0])
-            add(batch, replies)
+            totals |= _keys_by_slot(batch, replies)
+            note_progress()
     return totals
+
+
+def _keys_by_slot(slots: Iterable[int], replies: Iterable[Reply]) -> dict[int, int]:
+    counts = zip(slots, replies, strict=True)
+    return {slot: keys for slot, keys in counts if isinstance(keys, int) and keys}
 
 
 async def count_keys_by_db(fleet: Asker, view: View, slots: Slots) -> dict[int, dict[int, int]]:
@@ -162,10 +172,7 @@ def in_database(database: int, *commands: Command) -> tuple[Command, ...]:
 
 
 async def visible_counts(fleet: Asker, view: View, slots: Iterable[int]) -> list[int]:
-    """Return the number of keys in each of `slots`. Raises NodeFailed if the node does not return the counts.
-
-    Unlike `count_keys`, this never changes the node, so it does not count hidden keys.
-    """
+    """Like `count_keys`, but in one request, and with a count for every slot, in order."""
     commands = count_commands(slots)
     totals = [0] * len(commands)
     for database in used_databases(view):

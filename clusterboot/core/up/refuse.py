@@ -42,7 +42,7 @@ async def check_before_changes(run: Run, goal: Goal) -> None:
     commands = [(step.node, command_for(step, views)) for step in steps if not isinstance(step, MoveSlots)]
     lacking = await missing_permissions(run.fleet, commands, run.rebalance.permission_probes(goal))
     lacking += await run.rebalance.missing_stop_permissions(goal)
-    problems += run.excuse(lacking)
+    problems += run.only_blocking(lacking)
     raise_problems(problems)
     run.warn(count_failure_warnings)
     lost_key_warnings = unserved_warnings(views, lost)

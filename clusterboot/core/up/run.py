@@ -23,7 +23,7 @@ from clusterboot.core.nodes.memory import uneven_memory_warnings
 from clusterboot.core.nodes.views import View, Views, to_int
 from clusterboot.core.observe.look import look_at
 from clusterboot.core.observe.members import Members, find_members
-from clusterboot.core.permissions import excuse_for
+from clusterboot.core.permissions import permission_filter
 from clusterboot.core.plan.contents import SlotUsage
 from clusterboot.core.plan.steps import Plan
 from clusterboot.core.results import Forecast, MoveReport, PlannedMove, StopReport, UpResult
@@ -177,7 +177,9 @@ class Run:
         self.exit_stack = AsyncExitStack()  # resources to release after the settings are reverted
         self.last_event: Event | None = None  # the last event that shows what the run is doing
         self.warnings = events.Warnings(self.report)
-        self.excuse = excuse_for(self.warnings, dry_run=dry_run and not request.needs_permissions)
+        self.only_blocking = permission_filter(
+            self.warnings, dry_run=dry_run and not request.needs_permissions
+        )
         self.acceptance = request.acceptance
         self.warn = self.warnings.add
         self.warn(request.warnings)

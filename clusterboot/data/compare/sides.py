@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, ExitStack
 from itertools import compress
 from types import NoneType
 from typing import Any, NamedTuple, cast
@@ -12,7 +12,7 @@ from typing import Any, NamedTuple, cast
 from clusterboot.base.slots import slot_of_bytes
 from clusterboot.core.keys.differences import MISSING, Words
 from clusterboot.core.nodes.views import View, Views
-from clusterboot.core.permissions import Excuse, excuse_nothing
+from clusterboot.core.permissions import ProblemFilter, all_blocking
 from clusterboot.data.router import Form, Router
 from clusterboot.data.shards import slot_owners
 from clusterboot.data.sources.batches import Batch
@@ -20,6 +20,7 @@ from clusterboot.data.sources.cluster_source import ClusterSource
 from clusterboot.data.sources.live_session import LiveSession
 from clusterboot.data.sources.live_source import ServerSource, live_source
 from clusterboot.errors import odd_reply_error, raise_problems
+from clusterboot.wire.ask import Asker
 from clusterboot.wire.permissions import missing_permissions
 from clusterboot.wire.raw import any_rejected, encode_command, encode_words
 from clusterboot.wire.replies import Command, Rejected, raise_errors
@@ -57,12 +58,17 @@ class Side(NamedTuple):
         """Whether this is a cluster, and not a standalone server."""
         return isinstance(self.keys, ClusterSource)
 
-    async def refuse_unreadable(self, *more: Command, excuse: Excuse = excuse_nothing) -> None:
+    async def refuse_unreadable(self, *more: Command, only_blocking: ProblemFilter = all_blocking) -> None:
         """Raise NodeFailed unless the user has permission to read values and to run the `more` commands."""
         commands = (*_READ_PROBES, *more)
         needed = [(view.name, command) for view in self.owners for command in commands]
-        with self.session.rewording_errors():
-            raise_problems(excuse(await missing_permissions(self.session.fleet, needed)))
+        with self.session.rewording_errors(), ExitStack() as stack:
+            fleet: Asker = self.session.fleet
+            if more and not self.is_cluster:
+                # A standalone server would run the probe for UNLINK. Queue it in a MULTI without EXEC.
+                fleet = stack.enter_context(fleet.separate_connections())
+                await fleet.ask(self.owners[0].name, ("MULTI",))
+            raise_problems(only_blocking(await missing_permissions(fleet, needed)))
 
 
 async def look_at_side(session: LiveSession) -> Side:

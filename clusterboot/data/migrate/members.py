@@ -16,7 +16,7 @@ from clusterboot.core.nodes.parsing import parse_client, parse_fields, parse_inf
 from clusterboot.core.nodes.views import View, Views
 from clusterboot.core.observe.setups import ACL_LIST, config_queries, rejection_notes
 from clusterboot.core.observe.survey import with_peers
-from clusterboot.core.permissions import Excuse
+from clusterboot.core.permissions import ProblemFilter
 from clusterboot.core.safety.fence import FENCE_SETTING
 from clusterboot.data.lasting_connection import LastingConnection
 from clusterboot.data.migrate.refusals import ASKER_NAME, MAX_LAG_SETTING, SourceNode, needs_restore
@@ -175,7 +175,7 @@ async def read_command_table(session: LiveSession, views: Views) -> CommandTable
 
 
 async def refuse_missing_commands(
-    session: LiveSession, views: Views, excuse: Excuse, *, try_psync: bool
+    session: LiveSession, views: Views, only_blocking: ProblemFilter, *, try_psync: bool
 ) -> None:
     """Raise Refused if the source lacks or denies a command that is needed to follow or fence it.
 
@@ -201,7 +201,7 @@ async def refuse_missing_commands(
         follow_problems = await missing_permissions(
             session.fleet, needed_to_follow, extra_probes=transaction_probes
         )
-    blocking = excuse(fence_problems + follow_problems)
+    blocking = only_blocking(fence_problems + follow_problems)
     cannot_fence = [problem for problem in fence_problems if problem in blocking]
     cannot_follow = [problem for problem in follow_problems if problem in blocking]
     raise_problems(as_refusals("cannot-fence", cannot_fence) + as_refusals("cannot-follow", cannot_follow))

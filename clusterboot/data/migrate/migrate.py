@@ -34,7 +34,7 @@ from clusterboot.core.control.grace import on_early_exit
 from clusterboot.core.goal.standalone import command_calls
 from clusterboot.core.nodes.memory import free_memory
 from clusterboot.core.nodes.views import Views
-from clusterboot.core.permissions import excuse_for
+from clusterboot.core.permissions import permission_filter
 from clusterboot.core.plan.keepers import serving_nodes
 from clusterboot.core.safety.fence import is_fenced
 from clusterboot.data.backup.snapshot import check_backlog
@@ -70,7 +70,7 @@ from clusterboot.wire.outages import NO_TROUBLE, STALLS_AND_RESETS
 # The commands that write and delete keys on the target, and that give replayed keys their TTLs.
 _KEY_WRITES = ("RESTORE", "UNLINK", "PEXPIRE", "PEXPIREAT")
 # The permission check tests only these replayed commands. Each stands for the other commands of its type.
-_REPLAYED_WRITES = ("LSET", "SREM", "HINCRBY", "ZADD", "XDEL", "SETBIT", "SETRANGE")
+_REPLAYED_WRITES = ("LSET", "SPOP", "HINCRBY", "ZADD", "XADD", "SETBIT", "SETRANGE")
 _SECONDS_BETWEEN_ATTEMPTS = 2.0
 
 
@@ -118,7 +118,7 @@ class _Migration:
             live_sources=[request.source], existing=existing, dry_run=request.dry_run
         )
         self._restore = Restore(session, restore_request)
-        self._excuse = excuse_for(session.warnings, dry_run=request.dry_run)
+        self._only_blocking = permission_filter(session.warnings, dry_run=request.dry_run)
         self._fence = Fence(request.source.fleet)
         self._following: Following | None = None
         self._discard: Discard | None = None
@@ -156,7 +156,7 @@ class _Migration:
             # Read these before the probes below add to them.
             statistics = await members.read_statistics(request.source, source.owners)
             await members.refuse_missing_commands(
-                request.source, source.views, self._excuse, try_psync=request.dry_run
+                request.source, source.views, self._only_blocking, try_psync=request.dry_run
             )
             commands = await members.read_command_table(request.source, source.views)
             cutover = Cutover(session, source, target, commands, self._fence)
@@ -249,7 +249,7 @@ class _Migration:
                 await refuse_moving_slots(request.source.fleet, source.views)
         await source.refuse_unreadable()
         write_commands = [(name,) for name in _KEY_WRITES + _REPLAYED_WRITES]
-        await target.refuse_unreadable(*write_commands, excuse=self._excuse)
+        await target.refuse_unreadable(*write_commands, only_blocking=self._only_blocking)
         await self._check_distance(source, target)
         for view in source.owners:
             # This is about the server's own replication backlog, which PSYNC creates, not about `Backlog`.

@@ -10,7 +10,7 @@ from clusterboot.base.command_lines import call_line
 from clusterboot.base.wording import join_words
 from clusterboot.core.keys.functions import Libraries, Library, read_libraries, taken_functions
 from clusterboot.core.nodes.views import View, Views
-from clusterboot.core.permissions import Excuse, excuse_nothing
+from clusterboot.core.permissions import ProblemFilter, all_blocking
 from clusterboot.data.lasting_connection import LastingConnection
 from clusterboot.data.results import OnExisting
 from clusterboot.data.session import Session
@@ -45,14 +45,14 @@ async def plan_libraries(
     views: Views,
     incoming: Libraries,
     policy: OnExisting | None,
-    excuse: Excuse = excuse_nothing,
+    only_blocking: ProblemFilter = all_blocking,
 ) -> dict[str, list[Command]]:
     """Return the FUNCTION LOAD commands for each primary. `policy` applies to libraries that differ."""
     if not incoming:
         return {}
     needed = [(view.name, ("FUNCTION", verb)) for view in views.primaries for verb in ("LIST", "LOAD")]
     lacking = await missing_permissions(session.fleet, needed)
-    raise_problems(excuse(lacking))
+    raise_problems(only_blocking(lacking))
     commands: dict[str, list[Command]] = {}
     # A conflict is a pair of library names: the incoming library, and the library that is in its way.
     nodes_by_conflict: dict[tuple[str, str], list[str]] = {}

@@ -27,7 +27,7 @@ from clusterboot.core.control.grace import on_early_exit
 from clusterboot.core.control.on_disk import Saver, failed_save_refusals
 from clusterboot.core.nodes.known_bugs import store_elements_differently
 from clusterboot.core.nodes.views import Views
-from clusterboot.core.permissions import excuse_for
+from clusterboot.core.permissions import permission_filter
 from clusterboot.core.safety.unsaved_keys import stopped_early_warning, unchecked_disks_warning
 from clusterboot.data.counts import count_flushes
 from clusterboot.data.newer_servers import newer_server_warnings
@@ -148,7 +148,7 @@ class Restore:
         self._session = session
         self._request = request
         self._planned = RestoreResult(live=bool(request.live_sources), dry_run=request.dry_run)
-        self._excuse = excuse_for(session.warnings, dry_run=request.dry_run)
+        self._only_blocking = permission_filter(session.warnings, dry_run=request.dry_run)
         self.writer: KeyWriter | None = None
 
     @property
@@ -212,7 +212,7 @@ class Restore:
         await self._check_target(views)  # again, because the target may have changed since the first check
         raise_problems(inventory.memory_refusals(views))
         functions = await plan_libraries(
-            session, views, inventory.libraries, self._request.existing, self._excuse
+            session, views, inventory.libraries, self._request.existing, self._only_blocking
         )
         self._set_plan(inventory, views, functions)
         writers = [origin.view for origin in origins] + [writer_of(file) for file in self._request.files]
@@ -272,7 +272,7 @@ class Restore:
         to_check = [view for view in receivers if view.writable or view.me.is_replica]
         problems += await failed_save_refusals(session.fleet, to_check)
         restores = [(view.name, ("RESTORE",)) for view in slot_owners(views)]
-        problems += self._excuse(await missing_permissions(session.fleet, restores))
+        problems += self._only_blocking(await missing_permissions(session.fleet, restores))
         raise_problems(problems)
 
     async def _live_sources(self, views: Views) -> tuple[list[Source], list[Origin]]:

@@ -17,7 +17,7 @@ from clusterboot.base.slots import Slots
 from clusterboot.core.acceptance import Acceptance
 from clusterboot.core.keys.big_keys import KeySizes
 from clusterboot.core.keys.functions import library_refusals, read_libraries
-from clusterboot.core.keys.node_keys import batches, count_keys, read_keyspace
+from clusterboot.core.keys.node_keys import batches, count_with_hidden_keys, read_keyspace
 from clusterboot.core.nodes.borrowed import JOB_LOG, MAX_KEYS_WITH_FULL_LOG
 from clusterboot.core.nodes.parsing import parse_fields
 from clusterboot.core.nodes.views import View, Views, to_int
@@ -113,9 +113,9 @@ class JobMover:
         async def count_arrived() -> int:
             if target.kind == "valkey":
                 # Count the keys slot by slot, because INFO omits a job's keys until the job has finished.
-                # `count_keys` looks only in a view's `databases`, and the keys arrive in those of the source.
+                # The count covers only a view's `databases`, and the keys arrive in those of the source.
                 target_with_source_databases = replace(target, databases=source.databases)
-                keys_by_slot = await count_keys(self.fleet, target_with_source_databases, slots)
+                keys_by_slot = await count_with_hidden_keys(self.fleet, target_with_source_databases, slots)
                 return sum(keys_by_slot.values())
             keyspace = await read_keyspace(self.fleet, target)
             return max(0, sum(keyspace.values()) - sum(keyspace_before.values()))
@@ -149,7 +149,7 @@ class JobMover:
                 read_libraries(self.fleet, source), read_libraries(self.fleet, target)
             )
             raise_problems(library_refusals(source, source_libraries, target, target_libraries))
-        key_counts = await count_keys(self.fleet, source, slots)
+        key_counts = await count_with_hidden_keys(self.fleet, source, slots)
         keys = sum(key_counts.values())
         state.expected_keys = max(state.expected_keys, keys)
         trial_slots = self.pace.trial_slots(target.id, slots, key_counts)
@@ -220,7 +220,7 @@ class JobMover:
         self, source: View, target: View, slots: Slots, state: WindowState, sizes: KeySizes
     ) -> None:
         """Copy slots that no job can move safely."""
-        key_counts = await count_keys(self.fleet, source, slots)
+        key_counts = await count_with_hidden_keys(self.fleet, source, slots)
         pace = CopyPace(sizes.key_bytes, key_counts)
         state.resumable = False  # copying opens slots, which have to be closed before the next job can start
         remaining = slots

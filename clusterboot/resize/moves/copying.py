@@ -24,7 +24,7 @@ from clusterboot.core.keys.node_keys import (
     KEYSPACE,
     ask_in_db,
     count_commands,
-    count_keys,
+    count_with_hidden_keys,
     getkeys_commands,
     in_database,
     parse_keyspace,
@@ -96,7 +96,7 @@ class WindowCopy:
         target = self._target
         opened = self._slots & (source.me.open_slots | target.me.open_slots)
         if opened:
-            key_counts = await count_keys(self._fleet, source, opened)
+            key_counts = await count_with_hidden_keys(self._fleet, source, opened)
             timeout = min(source.node_timeout, target.node_timeout)
             # Measure one slot at a time, because `measure_keys` refuses only the slowest key that it sees.
             for slot in key_counts:

@@ -24,7 +24,7 @@ from clusterboot.core.keys.compare_values import has_same_value, small_equal_key
 from clusterboot.core.keys.node_keys import (
     ask_in_db,
     ask_per_key,
-    count_keys,
+    count_with_hidden_keys,
     getkeys_commands,
     read_keyspace,
 )
@@ -128,7 +128,7 @@ async def finish_slots(
         await send_setslot(fleet, views[step.node], step.slots, "STABLE")
     planned_moves = []
     for move in todo.moves:
-        keys_by_slot = await count_keys(fleet, views[move.node], move.slots)
+        keys_by_slot = await count_with_hidden_keys(fleet, views[move.node], move.slots)
         planned_moves.append(PlannedMove(step=move, keys_by_slot=keys_by_slot, method="copy"))
     await mover.run(planned_moves, views)
 
@@ -232,11 +232,11 @@ async def _count_unsettled_keys(
 
     async def count_on(view: View) -> dict[int, int]:
         view = replace(view, databases=await read_keyspace(fleet, view))
-        counts = await count_keys(fleet, view, slots)
+        counts = await count_with_hidden_keys(fleet, view, slots)
         unserved_slots = slots - view.accessible_slots
         counted_unserved_keys = sum(counts.get(slot, 0) for slot in unserved_slots)
         if counted_unserved_keys < unserved_keys.get(view.name, 0):
-            return await count_keys(fleet, view, ALL_SLOTS)
+            return await count_with_hidden_keys(fleet, view, ALL_SLOTS)
         return counts
 
     counts_per_primary = await asyncio.gather(*map(count_on, views.primaries))

@@ -22,7 +22,7 @@ from clusterboot.core.keys.modules import module_refusals
 from clusterboot.core.keys.node_keys import count_keys, select_rejection
 from clusterboot.core.nodes.versions import MoveMethod, move_version_refusal, non_atomic_reason
 from clusterboot.core.nodes.views import View, Views
-from clusterboot.core.permissions import Excuse, excuse_nothing
+from clusterboot.core.permissions import ProblemFilter, all_blocking
 from clusterboot.core.plan.contents import SlotUsage
 from clusterboot.core.plan.steps import MoveSlots, Replicate
 from clusterboot.core.results import PlannedMove
@@ -91,7 +91,7 @@ async def measure_moves(
     views: Views,
     contents: SlotUsage | None = None,
     attaching: Sequence[Replicate] = (),
-    excuse: Excuse = excuse_nothing,
+    only_blocking: ProblemFilter = all_blocking,
     acceptance: Acceptance | None = None,
 ) -> tuple[PlannedMove, ...]:
     """Return what each step would move, and how.
@@ -123,7 +123,7 @@ async def measure_moves(
     denied: list[Problem] = []  # missing permissions, which the `except` block needs separately
     moves: list[PlannedMove] = []
     try:
-        denied += excuse(await missing_permissions(fleet, probes))
+        denied += only_blocking(await missing_permissions(fleet, probes))
         for source, target in atomic_pairs:
             login_problem = await job_login_problem(fleet, source, target)
             if login_problem:
@@ -153,7 +153,7 @@ async def measure_moves(
         refusals_by_step = await asyncio.gather(*checks)
         for refusals in refusals_by_step:
             problems += refusals
-        problems += excuse(await function_copy_problems(fleet, pairs))
+        problems += only_blocking(await function_copy_problems(fleet, pairs))
         node_timeout = min(view.node_timeout for view in views.values())
         key_bytes: dict[int, float] = {}
         copying_sources = [move.step.node for move in moves if move.method == "copy"]
@@ -164,7 +164,7 @@ async def measure_moves(
             key_bytes |= sizes.key_bytes
             problems += sizes.refusals
     except NodeFailed as failed:
-        if moves and not (problems or denied or excuse(failed.problems)):
+        if moves and not (problems or denied or only_blocking(failed.problems)):
             # A dry run's user may not read keys or functions. The moves are known, but not fully checked.
             return tuple(move._replace(warning=_unchecked_warning(failed.problems[0])) for move in moves)
         # Also report what the earlier checks found. If they found missing permissions, drop the permission

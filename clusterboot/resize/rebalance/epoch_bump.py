@@ -13,7 +13,7 @@ from collections.abc import Collection
 from clusterboot.base.command_lines import STATUS
 from clusterboot.base.slots import Slots, union
 from clusterboot.core.control.act import Actor
-from clusterboot.core.keys.node_keys import count_keys
+from clusterboot.core.keys.node_keys import count_with_hidden_keys
 from clusterboot.core.nodes.disputes import find_disputes
 from clusterboot.core.nodes.views import View, Views, group_pairs
 from clusterboot.core.observe.look import look_at
@@ -56,7 +56,7 @@ async def _check_claims(fleet: Asker, owner: View, disputed: Slots, views: Views
         # Skip the count on a replica that hides keys, because there is no way to count those keys.
         hides_keys = other.me.is_replica and other.hides_unowned_keys
         if other.key_count and not hides_keys:
-            keys_by_slot = await count_keys(fleet, other, owner.me.slots)
+            keys_by_slot = await count_with_hidden_keys(fleet, other, owner.me.slots)
             at_risk |= Slots.from_numbers(keys_by_slot)
         if at_risk:
             message = f"{owner.name} needs a higher config epoch for {disputed.phrase}, but that would also "

@@ -258,7 +258,13 @@ class Rebalance(UpHooks):
             views_after_detach = views.with_views(detached)
             attaching = _replicate_steps(goal.full_plan.steps)
             self.planned_moves = await measure_moves(
-                run.fleet, moves, views_after_detach, self.contents, attaching, run.excuse, run.acceptance
+                run.fleet,
+                moves,
+                views_after_detach,
+                self.contents,
+                attaching,
+                run.only_blocking,
+                run.acceptance,
             )
             if run.dry_run:  # a real run copies what it can, and warns only about the rest
                 run.warn([move.warning for move in self.planned_moves if move.warning])

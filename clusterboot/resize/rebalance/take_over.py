@@ -295,7 +295,7 @@ class TakeoverStage:
         run = self._run
         members = self._members()
         commands = [(step.node, command_for(step, members)) for step in steps]
-        raise_problems(run.excuse(await missing_permissions(run.fleet, commands, extra_probes)))
+        raise_problems(run.only_blocking(await missing_permissions(run.fleet, commands, extra_probes)))
 
     async def promote_replicas(self, planned: Sequence[TakeOver]) -> None:
         """Run the planned takeovers, wait until all members agree, and continue without the lost nodes."""

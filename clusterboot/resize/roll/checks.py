@@ -13,7 +13,7 @@ from clusterboot.core.nodes.masterauth import masterauth_refusals
 from clusterboot.core.nodes.views import Views
 from clusterboot.core.observe.fit_nodes import unfit_node_problems
 from clusterboot.core.observe.look import look_at
-from clusterboot.core.permissions import excuse_for
+from clusterboot.core.permissions import permission_filter
 from clusterboot.core.plan.steps import Failover, Restart
 from clusterboot.errors import Exit, NodeFailed, Refused, raise_problems
 from clusterboot.events import Warn, Warnings
@@ -60,8 +60,8 @@ async def check_plan(request: RollRequest, steps: Sequence[Step], views: Views, 
     # INFO is needed to tell a restarted process from the old one.
     infos = ((name, ("INFO",)) for name in views)
     lacking += await missing_permissions(request.fleet, failovers, infos)
-    excuse = excuse_for(warnings, dry_run=request.dry_run)
-    problems += excuse(lacking)
+    only_blocking = permission_filter(warnings, dry_run=request.dry_run)
+    problems += only_blocking(lacking)
     raise_problems(problems)
     # If a replica restarts before it takes over, do not check it yet. The restart may change it.
     restarted = set()

@@ -15,7 +15,7 @@ from clusterboot import topology
 from clusterboot.base.deadline import Deadline
 from clusterboot.base.slots import ALL_SLOTS, NO_SLOTS, Slots, split_by_weight
 from clusterboot.core.control.replica_wait import wait_for_replicas
-from clusterboot.core.keys.node_keys import add_missing_keys, count_keys
+from clusterboot.core.keys.node_keys import add_missing_keys, count_with_hidden_keys
 from clusterboot.core.keys.unserved_keys import count_unserved_keys, primaries_in_doubt
 from clusterboot.core.nodes.parsing import parse_nodes
 from clusterboot.core.nodes.views import View, Views
@@ -84,7 +84,7 @@ def test_hidden_keys_are_counted_with_marks_inside_a_transaction(
     version: str, counts: dict[int, int]
 ) -> None:
     node = Node({5: 1, 12: 2, 500: 3})
-    assert asyncio.run(count_keys(node, node.view(version), Slots(((0, 999),)))) == counts
+    assert asyncio.run(count_with_hidden_keys(node, node.view(version), Slots(((0, 999),)))) == counts
     assert node.shown == {*range(10), 12}
     assert {*node.marked} == ({(("MULTI",), ("EXEC",))} if version == "8.6.2" else set())
 

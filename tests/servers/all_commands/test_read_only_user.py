@@ -19,7 +19,8 @@ pytestmark = [pytest.mark.about("forming"), pytest.mark.server]
 def lacking(outcome):
     """Return the rules in a dry run's warnings. No rule may be listed twice."""
     lines = [problem["hint"].splitlines()[-1] for problem in problems(outcome, "warnings", "no-permission")]
-    rules = [rule for line in lines for rule in shlex.split(line)[3:]]
+    assert "SETUSER" not in str(lines), "following a hint must not make this user a writer"
+    rules = [rule for line in lines for rule in shlex.split(line)]
     assert len(rules) == len(set(rules)), lines
     return set(rules)
 
