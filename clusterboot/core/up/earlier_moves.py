@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from clusterboot.core.control.on_disk import failing_disks
-from clusterboot.core.control.save_marks import Mark, Marks, has_sent_keys
+from clusterboot.core.control.save_flags import SaveFlag, SaveFlags, has_sent_keys
 from clusterboot.core.control.write_disks import read_persistence
 from clusterboot.core.nodes.data_files import Persistence
 from clusterboot.core.nodes.replication_history import has_saved, was_promoted
@@ -15,27 +15,27 @@ from clusterboot.errors import Problem
 from clusterboot.wire.ask import Asker
 
 
-async def lost_key_problems(fleet: Asker, marks: Marks, views: Views) -> list[Problem]:
+async def lost_key_problems(fleet: Asker, flags: SaveFlags, views: Views) -> list[Problem]:
     """Return a problem for each primary that may have lost moved keys in a restart. Raises NodeFailed.
 
-    The restart has also cleared the mark that would tell whether the primary was a target, or a source.
+    The restart has also cleared the save flag that would tell whether the primary was a target, or a source.
     """
-    unmarked = [view for view in views.primaries if view.name not in marks and serves_its_dump(view, views)]
-    has_move_begun = any(mark != Mark.PRESENT for mark in marks.values())
-    if not has_move_begun or not any(view.accessible_slots for view in unmarked):
+    unflagged = [view for view in views.primaries if view.name not in flags and serves_its_dump(view, views)]
+    has_move_begun = any(flag != SaveFlag.PRESENT for flag in flags.values())
+    if not has_move_begun or not any(view.accessible_slots for view in unflagged):
         return []
-    marked_sources = [views[name] for name, mark in marks.items() if Mark.SENT_KEYS in mark]
+    flagged_sources = [views[name] for name, flag in flags.items() if SaveFlag.SENT_KEYS in flag]
     # Read both sides at the same moment, because their times are compared.
-    source_disks, unmarked_disks = await asyncio.gather(
-        asyncio.gather(*(read_persistence(fleet, view) for view in marked_sources)),
-        asyncio.gather(*(read_persistence(fleet, view) for view in unmarked)),
+    source_disks, unflagged_disks = await asyncio.gather(
+        asyncio.gather(*(read_persistence(fleet, view) for view in flagged_sources)),
+        asyncio.gather(*(read_persistence(fleet, view) for view in unflagged)),
     )
     # A replica that has replaced a source has its keys on disk too, but has not sent them itself.
     senders = [disk.view for disk in source_disks if has_sent_keys(disk.info) or was_promoted(disk.view)]
     # One crash may have hit both a source and its target.
-    restarted = [disk.view.name for disk in unmarked_disks if _has_dump_from_before_start(disk)]
+    restarted = [disk.view.name for disk in unflagged_disks if _has_dump_from_before_start(disk)]
     problems = []
-    for suspect in (disk.view for disk in unmarked_disks if disk.view.accessible_slots):
+    for suspect in (disk.view for disk in unflagged_disks if disk.view.accessible_slots):
         sources = [source.name for source in senders if started_since_save(suspect, source)]
         if sources or not senders:
             sources += [name for name in restarted if name != suspect.name]
@@ -45,7 +45,7 @@ async def lost_key_problems(fleet: Asker, marks: Marks, views: Views) -> list[Pr
 
 
 def _has_dump_from_before_start(disk: Persistence) -> bool:
-    """Whether an unmarked primary may have been a member before its start, and has not saved since."""
+    """Whether an unflagged primary may have been a member before its start, and has not saved since."""
     view = disk.view
     is_former_owner = len(view.peers) > 1 and view.me.epoch > 0  # a node without slots joins with epoch 0
     return is_former_owner and not has_saved(disk.info) and not disk.has_executed("config|resetstat")

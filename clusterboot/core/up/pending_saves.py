@@ -1,7 +1,7 @@
 """Tracks which nodes of a rebalance have yet to save their keys to disk, and makes those nodes save.
 
 If a shard has received keys, its nodes save after the last move. The sources' shards save after them. If an
-earlier run has left any mark (`control/save_marks`), every serving shard may have received keys.
+earlier run has left any save flag (`control/save_flags`), every serving shard may have received keys.
 
 Some steps give up a copy of the keys. Before such a step, the nodes that keep the keys must save. These nodes
 are the keepers (`plan/keepers`). Each node saves once, unless it receives or sends more keys.
@@ -18,7 +18,14 @@ from typing import NoReturn
 from clusterboot.base.causes import Cause
 from clusterboot.base.wording import join_few
 from clusterboot.core.control.on_disk import Saver, failing_disks
-from clusterboot.core.control.save_marks import Mark, Marks, add_marks, clear_marks, marks_for, read_marks
+from clusterboot.core.control.save_flags import (
+    SaveFlag,
+    SaveFlags,
+    add_flags,
+    clear_flags,
+    flags_for,
+    read_flags,
+)
 from clusterboot.core.control.write_disks import read_persistence
 from clusterboot.core.diagnosis.reasons import not_rebalanced_problem
 from clusterboot.core.goal.examine import Goal
@@ -51,13 +58,13 @@ async def save_keepers(run: Run, goal: Goal) -> Goal:
 
 
 class PendingSaves:
-    """The saves of one run. `earlier_marks` has the marks that it found at its start, once they are read."""
+    """The saves of one run. `earlier_flags` has the save flags that it found at its start, once read."""
 
     def __init__(self, run: Run) -> None:
         self._run = run
         self._saver = Saver(run.fleet, run.report, run.warn)
-        self.earlier_marks: Marks | None = None
-        self._has_set_marks = False
+        self.earlier_flags: SaveFlags | None = None
+        self._has_set_flags = False
         # All nodes that have received keys, whether from a move or by syncing with a new primary.
         self._receivers: set[str] = set()
         # The receivers whose keys came from a move, so that no other shard has those keys. Each view is from
@@ -70,45 +77,45 @@ class PendingSaves:
 
     def work_at_start(self) -> Work | None:
         """Return the work that takes over the saves of an earlier run, or None once that is done."""
-        return self._resume if self.earlier_marks is None else None
+        return self._resume if self.earlier_flags is None else None
 
     async def _resume(self, goal: Goal) -> Goal:
-        """Read the marks. Raises NodeFailed if moved keys may have been lost since they were set."""
+        """Read the save flags. Raises NodeFailed if moved keys may have been lost since they were set."""
         run = self._run
         views = goal.views
         try:
-            marks = await read_marks(run.fleet, views)
-            if marks and run.lock is None:
+            flags = await read_flags(run.fleet, views)
+            if flags and run.lock is None:
                 await run.acquire_lock(views)  # the run that has set them may still be active
                 return await poll_goal(run)  # or may have just finished, so read them again
-            problems = await lost_key_problems(run.fleet, marks, views)
-            if marks:
+            problems = await lost_key_problems(run.fleet, flags, views)
+            if flags:
                 self._failing_bystanders = await failing_bystanders(run.fleet, views)
         except NodeFailed as failed:
             if failed.problems[0].cause not in Cause.MAY_CLEAR:
                 raise
             return await poll_goal(run)
-        self.earlier_marks = marks
+        self.earlier_flags = flags
         if problems:
             await self._stop_once(problems)
-        for name in self._marked(Mark.RECEIVED_KEYS) - self._failing_bystanders:
+        for name in self._flagged(SaveFlag.RECEIVED_KEYS) - self._failing_bystanders:
             self._targets[name] = views[name]
             self.note_received(name)
         return goal
 
-    def _marked(self, mark: Mark) -> set[str]:
-        """Return the nodes on which an earlier run has left this mark."""
-        return {name for name, found in (self.earlier_marks or {}).items() if mark in found}
+    def _flagged(self, flag: SaveFlag) -> set[str]:
+        """Return the nodes on which an earlier run has left this flag."""
+        return {name for name, found in (self.earlier_flags or {}).items() if flag in found}
 
-    async def set_marks(self, moves: Iterable[tuple[str, str]], views: Views) -> None:
-        """Mark the nodes for moves from these sources to these targets. Raises NodeFailed."""
-        self._has_set_marks = True
-        await add_marks(self._run.fleet, marks_for(moves, views))
+    async def set_flags(self, moves: Iterable[tuple[str, str]], views: Views) -> None:
+        """Flag the nodes for moves from these sources to these targets. Raises NodeFailed."""
+        self._has_set_flags = True
+        await add_flags(self._run.fleet, flags_for(moves, views))
 
-    async def clear_marks(self, views: Views) -> None:
-        """Clear all marks, once the nodes' files are up to date. Raises NodeFailed."""
-        if self._has_set_marks or self.earlier_marks:
-            await clear_marks(self._run.fleet, views)
+    async def clear_flags(self, views: Views) -> None:
+        """Clear all save flags, once the nodes' files are up to date. Raises NodeFailed."""
+        if self._has_set_flags or self.earlier_flags:
+            await clear_flags(self._run.fleet, views)
 
     def note_move(self, source: View, target: View) -> None:
         """Record that keys are about to go from one primary to another, and thus to the target's replicas."""
@@ -136,15 +143,15 @@ class PendingSaves:
 
     @property
     def sources(self) -> set[str]:
-        """The primaries that have sent keys in this run, and the nodes that are marked as sources."""
-        return {source for source, _ in self._moves} | self._marked(Mark.SENT_KEYS)
+        """The primaries that have sent keys in this run, and the nodes that are flagged as sources."""
+        return {source for source, _ in self._moves} | self._flagged(SaveFlag.SENT_KEYS)
 
     def all_but_sources(self, views: Views) -> set[str]:
         """Return the serving nodes outside the sources' shards."""
         return serving_nodes(views) - _shards_of(self.sources, views)
 
     def _possible_receivers(self, views: Views) -> set[str]:
-        if self.earlier_marks:  # a target may have lost its mark
+        if self.earlier_flags:  # a target may have lost its flag
             return self._receivers | (self.all_but_sources(views) - self._failing_bystanders)
         return self._receivers
 
@@ -253,12 +260,12 @@ class PendingSaves:
         """Return the nodes in `names` that may save now.
 
         A source's shard waits until the source's targets have saved, because a save drops the moved keys from
-        that shard's files. For an earlier run, only the marks tell. An unmarked node may be either.
+        that shard's files. For an earlier run, only the flags tell. An unflagged node may be either.
         """
         waiting = _shards_of({source for source, target in self._moves if target in names}, views)
         # If keys have moved in a circle, all nodes would wait for each other. Then let all of them save.
         ready = [name for name in names if name not in waiting] or list(names)
-        earlier_sources = _shards_of(self._marked(Mark.SENT_KEYS), views)
+        earlier_sources = _shards_of(self._flagged(SaveFlag.SENT_KEYS), views)
         turns = {name: (name in earlier_sources, name not in self._receivers) for name in ready}
         first_turn = min(turns.values())
         return [name for name in ready if turns[name] == first_turn]
@@ -278,11 +285,11 @@ class PendingSaves:
         return lambda goal: self._stop_once(problems)
 
     async def _stop_once(self, problems: Sequence[Problem]) -> NoReturn:
-        """Raise the problems of restarted nodes. Mark those nodes again, so that the rerun continues."""
-        restarted = {problem.node: Mark.MOVE_BEGUN for problem in problems if problem.node}
+        """Raise the problems of restarted nodes. Flag those nodes again, so that the rerun continues."""
+        restarted = {problem.node: SaveFlag.MOVE_BEGUN for problem in problems if problem.node}
         with suppress(NodeFailed):
-            # Repeat the earlier marks, because those in the former counter would no longer be read.
-            await add_marks(self._run.fleet, {**(self.earlier_marks or {}), **restarted})
+            # Repeat the earlier flags, because those in the former counter would no longer be read.
+            await add_flags(self._run.fleet, {**(self.earlier_flags or {}), **restarted})
         raise NodeFailed(*problems)
 
     def _sources_of(self, target: View, views: Views) -> list[str]:

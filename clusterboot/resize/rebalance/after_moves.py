@@ -68,7 +68,7 @@ class DiskUpdate:
             await self._rewrite_wrong_aofs(views)
             for disk in stale_disks:
                 run.warn(await persist(run.fleet, disk, [SAVE]))
-            await saves.clear_marks(views)
+            await saves.clear_flags(views)
         except NodeFailed as failed:
             if failed.problems[0].cause not in Cause.MAY_CLEAR:
                 raise
@@ -101,9 +101,9 @@ class DiskUpdate:
         return [disk for disk in drained if is_stale(disk)]
 
     async def _earlier_targets(self, views: Views) -> set[str]:
-        """Return the nodes of all shards that may have received keys without a mark, as from another tool.
+        """Return the nodes of all shards that may have received keys but have no save flag.
 
-        Returns no nodes if this run has not moved or repaired any slots.
+        Another tool may have moved those keys. Returns no nodes if this run has not moved or settled slots.
         """
         if not self._has_moved:
             return set()
@@ -128,7 +128,7 @@ class DiskUpdate:
             disk = await read_persistence(run.fleet, view)
             # A node does not report when it last rewrote its AOF, only whether it has run BGREWRITEAOF. So
             # trust an earlier rewrite only if no keys have moved since.
-            may_have_received = self._has_moved or self._saves.earlier_marks
+            may_have_received = self._has_moved or self._saves.earlier_flags
             may_need_rewrite = may_have_received or not disk.has_executed("bgrewriteaof")
             if may_need_rewrite and await _has_wrong_aof(run.fleet, disk):
                 run.report(Note(f"rewriting the AOF of {view.name}"))

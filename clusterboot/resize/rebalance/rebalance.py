@@ -13,7 +13,7 @@ from itertools import chain
 from clusterboot.base.slots import union
 from clusterboot.base.wording import count_of
 from clusterboot.core.control.on_disk import failed_save_refusals
-from clusterboot.core.control.save_marks import read_marks
+from clusterboot.core.control.save_flags import read_flags
 from clusterboot.core.control.write_disks import wait_for_aof
 from clusterboot.core.goal.examine import Goal
 from clusterboot.core.goal.forecast import apply_steps
@@ -240,7 +240,7 @@ class Rebalance(UpHooks):
             return goal  # the stages after a takeover are not known yet, so there is nothing to measure
         if run.dry_run:
             run.warn(await merge_warnings(run.fleet, goal.views, self._unserved or ()))
-            lost = await lost_key_problems(run.fleet, await read_marks(run.fleet, goal.views), goal.views)
+            lost = await lost_key_problems(run.fleet, await read_flags(run.fleet, goal.views), goal.views)
             run.warn(problem._replace(exit=Exit.DONE) for problem in lost)  # only the real run stops, once
         if self.contents is None and run.topology.balance != "slots":
             if balances_by_contents(run.topology, goal.views):
@@ -356,7 +356,7 @@ class Rebalance(UpHooks):
             run.fleet, run.names, goal.views, self._mover, unserved_keys, run.served
         )
         if had_work:
-            await self._saves.set_marks(set(self._saves.moves) - earlier_moves, goal.views)
+            await self._saves.set_flags(set(self._saves.moves) - earlier_moves, goal.views)
             await resolve_disputes(run.fleet, run.actor, run.names)
             self.planned_moves = ()
             self.repaired = True
@@ -539,7 +539,7 @@ class Rebalance(UpHooks):
             # Shorten the sources' job logs. This setting is reverted only once the cluster is Ready, because
             # a source may die during the move, and its replica may then finish the move.
             await run.boost.borrow(sources_slowed_by_job_log(moves, views), job_log=True)
-        await self._saves.set_marks(pairs, views)
+        await self._saves.set_flags(pairs, views)
         await self._mover.run(moves, views)
         # Turn replica migration back on only after the pinned nodes know the slots' new owners. Otherwise a
         # replica could learn late that its primary's last slot has moved, and start replicating the target.

@@ -10,7 +10,7 @@ from unittest.mock import AsyncMock
 import pytest
 
 from clusterboot.base.slots import Slots
-from clusterboot.core.control.save_marks import Mark, add_marks, clear_marks, marks_for, read_marks
+from clusterboot.core.control.save_flags import SaveFlag, add_flags, clear_flags, flags_for, read_flags
 from clusterboot.core.observe.look import look_at
 from clusterboot.core.results import PlannedMove
 from clusterboot.core.up.earlier_moves import lost_key_problems
@@ -146,7 +146,7 @@ def kill_after_the_move(fleet):
     assert fleet.saved == []
 
 
-def leave_former_marks(fleet):
+def leave_former_flags(fleet):
     """Leave the nodes as a killed run of an earlier version does."""
     fleet.send_keys()
     for name in SOURCES | TARGETS:
@@ -164,7 +164,7 @@ def assert_all_save_once_and_the_sources_last(fleet):
     assert fleet.saved == []
 
 
-each_kill = pytest.mark.parametrize("kill", [kill_after_the_move, leave_former_marks])
+each_kill = pytest.mark.parametrize("kill", [kill_after_the_move, leave_former_flags])
 
 
 def test_the_targets_save_before_the_sources_and_a_rerun_saves_nothing(fleet):
@@ -191,7 +191,7 @@ def test_a_restart_before_the_killed_run_stops_no_rerun(fleet, kill):
 
 
 @pytest.mark.parametrize("stage", ["set", "cleared"])
-def test_a_kill_while_the_marks_are_changed_looks_like_no_restart(stage):
+def test_a_kill_while_the_flags_are_changed_looks_like_no_restart(stage):
     """Two sources send keys, and no node ever saves. The kill comes after each packet in turn."""
 
     async def problems_after(packets):
@@ -200,9 +200,9 @@ def test_a_kill_while_the_marks_are_changed_looks_like_no_restart(stage):
             fleet.calls[name]["migrate"] += 1
         fleet.info["a"]["uptime_in_seconds"] = 50
         views = (await look_at(fleet, fleet.nodes)).views
-        marks = marks_for([("a", "b"), ("c", "b")], views)
+        flags = flags_for([("a", "b"), ("c", "b")], views)
         if stage == "cleared":
-            await add_marks(fleet, marks)
+            await add_flags(fleet, flags)
         ask, sent = fleet.ask, count(1)
 
         async def ask_until_killed(name, *commands):
@@ -210,13 +210,13 @@ def test_a_kill_while_the_marks_are_changed_looks_like_no_restart(stage):
             return [] if is_lost else await ask(name, *commands)
 
         fleet.ask = ask_until_killed
-        await (add_marks(fleet, marks) if stage == "set" else clear_marks(fleet, views))
-        return await lost_key_problems(fleet, await read_marks(fleet, views), views)
+        await (add_flags(fleet, flags) if stage == "set" else clear_flags(fleet, views))
+        return await lost_key_problems(fleet, await read_flags(fleet, views), views)
 
     assert [virtual_clock.run(problems_after(packets)) for packets in range(13)] == [[]] * 13
 
 
-def test_a_target_saves_first_although_it_has_lost_its_mark(fleet):
+def test_a_target_saves_first_although_it_has_lost_its_flag(fleet):
     fleet.info["b"]["uptime_in_seconds"] = 7200
     kill_after_the_move(fleet)
     for name in TARGETS:
@@ -224,7 +224,7 @@ def test_a_target_saves_first_although_it_has_lost_its_mark(fleet):
     assert_all_save_once_and_the_sources_last(fleet)
 
 
-def test_a_marked_target_saves_before_a_source_that_has_lost_its_mark(fleet):
+def test_a_flagged_target_saves_before_a_source_that_has_lost_its_flag(fleet):
     kill_after_the_move(fleet)
     for name in SOURCES:
         fleet.reset_stats(name)
@@ -232,17 +232,17 @@ def test_a_marked_target_saves_before_a_source_that_has_lost_its_mark(fleet):
     assert (set(fleet.saved[:2]), len(fleet.saved)) == (TARGETS, 6)
 
 
-def test_a_marked_source_saves_last_also_if_it_has_received_keys(fleet):
+def test_a_flagged_source_saves_last_also_if_it_has_received_keys(fleet):
     kill_after_the_move(fleet)
     for name in SOURCES:
-        fleet.rejected[name]["pfselftest"] += Mark.RECEIVED_KEYS
+        fleet.rejected[name]["pfselftest"] += SaveFlag.RECEIVED_KEYS
     assert_all_save_once_and_the_sources_last(fleet)
 
 
-@pytest.mark.parametrize("marked", ["d", "e"])
-def test_the_mark_of_one_replica_is_enough(fleet, marked):
+@pytest.mark.parametrize("flagged", ["d", "e"])
+def test_the_flag_of_one_replica_is_enough(fleet, flagged):
     kill_after_the_move(fleet)
-    for name in fleet.nodes.keys() - {marked}:
+    for name in fleet.nodes.keys() - {flagged}:
         fleet.reset_stats(name)
     assert fleet.rebalance().result
     assert sorted(fleet.saved) == sorted(fleet.nodes)
@@ -349,7 +349,7 @@ def test_a_rerun_needs_no_save_of_a_failing_node_that_has_received_nothing(fleet
 
 def test_in_a_rerun_a_sources_replica_that_cannot_save_is_only_named(fleet):
     kill_after_the_move(fleet)
-    fleet.reset_stats("d")  # its primary's mark is enough
+    fleet.reset_stats("d")  # its primary's flag is enough
     fleet.broken = {"d"}
     run = fleet.rebalance()
     assert (run.result.ready, run.warned["disk-outdated"].node) == (True, "d")

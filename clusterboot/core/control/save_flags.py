@@ -1,16 +1,16 @@
-"""Marks the nodes before keys move, so that the rerun of a killed run knows that their files are outdated.
+"""Flags the nodes before keys move, so that the rerun of a killed run knows that their files are outdated.
 
 No INFO field shows whether a node's last save came after a move, and a finished cluster must not fork in
-every run. So a run marks the nodes before keys move, and clears the marks once all files are up to date.
+every run. So a run flags the nodes before keys move, and clears the flags once all files are up to date.
 
-A mark is the number of rejected PFSELFTEST calls in INFO commandstats, modulo 16. A call with an argument
-raises that number by one. That needs no permission, and leaves no setting to revert. A denied call counts
-too, which is why this uses a command that no client sends.
+A node's save flags are the number of rejected PFSELFTEST calls in INFO commandstats, modulo 16. A call with
+an argument raises that number by one. That needs no permission, and leaves no setting to revert. A denied
+call counts too, which is why this uses a command that no client sends.
 
-A restart or CONFIG RESETSTAT clears a mark. So a missing mark never proves that a node has saved.
+A restart or CONFIG RESETSTAT clears the flags. So a missing flag never proves that a node has saved.
 
 A run can be killed when it has reached only some nodes, and the others must not seem to have restarted. So
-all nodes get PRESENT before any gets another mark, and keep it until the other marks are gone.
+all nodes get PRESENT before any gets another flag, and keep it until the other flags are gone.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from clusterboot.errors import NodeFailed
 from clusterboot.wire.ask import COMMAND_STATS, Asker, ask_all, ask_each
 
 
-class Mark(IntFlag):
+class SaveFlag(IntFlag):
     """What has happened since a node's files were up to date."""
 
     NONE = 0
@@ -36,7 +36,7 @@ class Mark(IntFlag):
     RECEIVED_KEYS = 8  # in its shard
 
 
-Marks = Mapping[str, Mark]
+SaveFlags = Mapping[str, SaveFlag]
 
 _COUNTER = "pfselftest"
 _MODULUS = 16
@@ -47,18 +47,18 @@ _SENDING_COMMANDS = ("migrate", "cluster|migrateslots", "cluster|syncslots")
 _Stats = Mapping[str, str]
 
 
-async def read_marks(fleet: Asker, views: Views) -> Marks:
-    """Return the mark of each node that has one. Raises NodeFailed."""
+async def read_flags(fleet: Asker, views: Views) -> SaveFlags:
+    """Return the save flags of each node that has any. Raises NodeFailed."""
     stats = await _read_stats(fleet, views)
-    marks = {name: mark for name in stats if (mark := _mark_in(stats[name]))}
-    return marks or _former_marks(stats, views)
+    flags = {name: flag for name in stats if (flag := _flag_in(stats[name]))}
+    return flags or _former_flags(stats, views)
 
 
-def _former_marks(stats: Mapping[str, _Stats], views: Views) -> Marks:
-    """Return the marks of an earlier version, as this version would have set them.
+def _former_flags(stats: Mapping[str, _Stats], views: Views) -> SaveFlags:
+    """Return the flags of an earlier version, as this version would have set them.
 
     That version counted LASTSAVE modulo 3, and only in the shards of sources (1) and targets (2). A client's
-    denied LASTSAVE looks the same. So a node counts as unmarked only if the signs of a crash are strong.
+    denied LASTSAVE looks the same. So a node counts as unflagged only if the signs of a crash are strong.
     """
     counts = {name: rejected_calls(stats[name], _FORMER_COUNTER) for name in stats}
     remainders = {name: count % _FORMER_MODULUS for name, count in counts.items()}
@@ -69,8 +69,8 @@ def _former_marks(stats: Mapping[str, _Stats], views: Views) -> Marks:
     has_first_move = any(counts[name] == 1 and not rejected_calls(stats[name], _COUNTER) for name in sources)
     has_lost_target = has_first_move and all(views[name].me.is_replica for name in targets)
     others = [name for name, view in views.items() if not has_lost_target or has_joined_since_start(view)]
-    marks = dict.fromkeys(others, Mark.MOVE_BEGUN)
-    return marks | dict.fromkeys(sources, Mark.SENT_KEYS) | dict.fromkeys(targets, Mark.RECEIVED_KEYS)
+    flags = dict.fromkeys(others, SaveFlag.MOVE_BEGUN)
+    return flags | dict.fromkeys(sources, SaveFlag.SENT_KEYS) | dict.fromkeys(targets, SaveFlag.RECEIVED_KEYS)
 
 
 def has_sent_keys(stats: _Stats) -> bool:
@@ -78,39 +78,39 @@ def has_sent_keys(stats: _Stats) -> bool:
     return any(has_succeeded(stats, command) for command in _SENDING_COMMANDS)
 
 
-def marks_for(moves: Iterable[tuple[str, str]], views: Views) -> Marks:
-    """Return the marks to set before keys move from these sources to these targets."""
-    marks = defaultdict(lambda: Mark.NONE, {view.name: Mark.MOVE_BEGUN for view in views.primaries})
+def flags_for(moves: Iterable[tuple[str, str]], views: Views) -> SaveFlags:
+    """Return the flags to set before keys move from these sources to these targets."""
+    flags = defaultdict(lambda: SaveFlag.NONE, {view.name: SaveFlag.MOVE_BEGUN for view in views.primaries})
     for source, target in moves:
         for name in views.shard_of(views[source]):
-            marks[name] |= Mark.SENT_KEYS
+            flags[name] |= SaveFlag.SENT_KEYS
         for name in views.shard_of(views[target]):
-            marks[name] |= Mark.RECEIVED_KEYS
-    return dict(marks)
+            flags[name] |= SaveFlag.RECEIVED_KEYS
+    return dict(flags)
 
 
-async def add_marks(fleet: Asker, marks: Marks) -> None:
-    """Add these marks to those that the nodes have. Raises NodeFailed."""
-    stats = await _read_stats(fleet, marks)
-    before = {name: _mark_in(stats[name]) for name in marks}
-    present = {name: before[name] | Mark.PRESENT for name in marks}
+async def add_flags(fleet: Asker, flags: SaveFlags) -> None:
+    """Add these flags to those that the nodes have. Raises NodeFailed."""
+    stats = await _read_stats(fleet, flags)
+    before = {name: _flag_in(stats[name]) for name in flags}
+    present = {name: before[name] | SaveFlag.PRESENT for name in flags}
     await _change(fleet, before, present)
-    await _change(fleet, present, {name: present[name] | marks[name] for name in marks})
+    await _change(fleet, present, {name: present[name] | flags[name] for name in flags})
 
 
-async def clear_marks(fleet: Asker, names: Iterable[str]) -> None:
-    """Clear the marks of these nodes. Raises NodeFailed."""
+async def clear_flags(fleet: Asker, names: Iterable[str]) -> None:
+    """Clear the flags of these nodes. Raises NodeFailed."""
     stats = await _read_stats(fleet, names)
     former_calls = {name: -rejected_calls(stats[name], _FORMER_COUNTER) % _FORMER_MODULUS for name in stats}
     await _count_up(fleet, _FORMER_COUNTER, former_calls)
-    before = {name: mark for name in stats if (mark := _mark_in(stats[name]))}
-    present = dict.fromkeys(before, Mark.PRESENT)
+    before = {name: flag for name in stats if (flag := _flag_in(stats[name]))}
+    present = dict.fromkeys(before, SaveFlag.PRESENT)
     await _change(fleet, before, present)
-    await _change(fleet, present, dict.fromkeys(before, Mark.NONE))
+    await _change(fleet, present, dict.fromkeys(before, SaveFlag.NONE))
 
 
-def _mark_in(stats: _Stats) -> Mark:
-    return Mark(rejected_calls(stats, _COUNTER) % _MODULUS)
+def _flag_in(stats: _Stats) -> SaveFlag:
+    return SaveFlag(rejected_calls(stats, _COUNTER) % _MODULUS)
 
 
 async def _read_stats(fleet: Asker, names: Iterable[str]) -> dict[str, _Stats]:
@@ -118,7 +118,7 @@ async def _read_stats(fleet: Asker, names: Iterable[str]) -> dict[str, _Stats]:
     return {name: parse_fields(reply) for name, reply in replies.items()}
 
 
-async def _change(fleet: Asker, old: Marks, new: Marks) -> None:
+async def _change(fleet: Asker, old: SaveFlags, new: SaveFlags) -> None:
     await _count_up(fleet, _COUNTER, {name: (new[name] - old[name]) % _MODULUS for name in new})
 
 
