@@ -15,7 +15,7 @@ from clusterboot.core.nodes.views import View
 from clusterboot.core.plan.steps import Failover
 from clusterboot.errors import Refused
 from clusterboot.resize.handover import check_users
-from clusterboot.resize.roll.restarts import Setup, loss_warnings, lost_users
+from clusterboot.resize.roll.restarts import NodeSetup, loss_warnings, lost_users
 from clusterboot.testing.setups import Item, commands_for
 from tests.core.control.boosts import new_boost, timeouts
 from tests.core.up.model import Fleet
@@ -54,7 +54,7 @@ def test_an_empty_role_locks_its_users_out():
 
 
 def test_a_restart_that_moves_rights_into_a_role_loses_nothing():
-    before = Setup(shards()["d"], {}, users(DIRECT))
+    before = NodeSetup(shards()["d"], {}, users(DIRECT))
     after = before._replace(users=users(READER, BY_ROLE))
     assert lost_users(before, after) == loss_warnings(before, after, []) == {}
     assert unverified_users(before.users, after.users) == []

@@ -13,7 +13,7 @@ from clusterboot.core.keys.expiring_keys import with_expiring_bytes
 from clusterboot.core.nodes.parsing import parse_info
 from clusterboot.core.nodes.views import Views, to_int
 from clusterboot.core.observe.setups import ACL_LIST, users_by_node
-from clusterboot.core.safety.fitness import Setup, may_have_evicted, transfer_risks, transfers
+from clusterboot.core.safety.fitness import NodeSetup, may_have_evicted, transfer_risks, transfers
 from clusterboot.errors import Exit, NodeFailed, Problem
 from clusterboot.topology import Topology
 from clusterboot.wire.ask import FAST_POLL_SECONDS, Asker, ask_all, ask_each, now, with_distance
@@ -83,10 +83,10 @@ async def _count_missing_keys(fleet: Asker, replica: str, primary: str) -> int:
     return max(0, min(counts))
 
 
-async def read_logins(fleet: Asker, views: Views) -> dict[str, Setup]:
+async def read_logins(fleet: Asker, views: Views) -> dict[str, NodeSetup]:
     """Return each node's setup, without its settings. Raises NodeFailed."""
     users = users_by_node(await ask_each(fleet, views, ACL_LIST))
-    setups = {name: Setup(view, settings={}, users=users.get(name, {})) for name, view in views.items()}
+    setups = {name: NodeSetup(view, settings={}, users=users.get(name, {})) for name, view in views.items()}
     if users.keys() == views.keys():
         return setups
     # ACL LIST is an optional permission. Without it, the default user can still be tried. Try it on all

@@ -40,7 +40,7 @@ _DEFAULT_USER = "default"
 _PERSISTENCE = ("", "save", "appendonly")
 
 
-class Setup(NamedTuple):
+class NodeSetup(NamedTuple):
     """A node's settings and users. `settings` or `users` is empty if the node does not show them.
 
     `needs_no_login` says whether a connection may read keys without a login; None if that was not tried.
@@ -72,7 +72,7 @@ class Setup(NamedTuple):
         return _PERSISTENCE.index(persistence_of(self.known_settings))
 
     def __repr__(self) -> str:  # leave out the settings, because they include passwords
-        return f"Setup({self.view.name})"
+        return f"NodeSetup({self.view.name})"
 
 
 class Transfer(NamedTuple):
@@ -111,7 +111,7 @@ def _replicas_of(primary: str, primary_of: Mapping[str, str]) -> list[str]:
 
 
 def transfer_risks(
-    planned: Iterable[Transfer], setups: Mapping[str, Setup], topology: Topology
+    planned: Iterable[Transfer], setups: Mapping[str, NodeSetup], topology: Topology
 ) -> Iterator[Risk]:
     """Yield the risks of the targets that are unfit."""
     for transfer in planned:
@@ -131,7 +131,7 @@ def transfer_risks(
             yield _memory_risk(transfer, shortage)
 
 
-def opened_users(node: Setup, others: Sequence[Setup], topology: Topology) -> Iterator[str]:
+def opened_users(node: NodeSetup, others: Sequence[NodeSetup], topology: Topology) -> Iterator[str]:
     """Yield the users that are open on `node`, but on none of the `others`."""
     for user in sorted(node.open_users):
         is_closed_elsewhere = all(_keeps_out(other, user) for other in others)
@@ -139,7 +139,7 @@ def opened_users(node: Setup, others: Sequence[Setup], topology: Topology) -> It
             yield user
 
 
-def _keeps_out(other: Setup, user: str) -> bool:
+def _keeps_out(other: NodeSetup, user: str) -> bool:
     """Whether `other` is known to keep its keys from a client that logs in as `user` without a password."""
     if user in other.users or user == _DEFAULT_USER:
         return user not in other.open_users
@@ -147,7 +147,7 @@ def _keeps_out(other: Setup, user: str) -> bool:
     return bool(other.users) and _DEFAULT_USER not in other.open_users
 
 
-def _is_declared_open(user: str, node: Setup, others: Sequence[Setup], topology: Topology) -> bool:
+def _is_declared_open(user: str, node: NodeSetup, others: Sequence[NodeSetup], topology: Topology) -> bool:
     """Whether the topology itself says that `user` has no password on `node`, unlike on other nodes."""
     logins = {listed.name: listed.auth or Auth() for listed in topology.nodes}
     login = logins[node.view.name]
@@ -236,7 +236,7 @@ def _memory_risk(transfer: Transfer, shortage: Shortage) -> Risk:
     return Risk(problem, shortage.cost)
 
 
-def _evicted_refusal(replica: Setup, primary: View) -> Problem:
+def _evicted_refusal(replica: NodeSetup, primary: View) -> Problem:
     name = replica.view.name
     message = f"{name} lacks at least {count_of(replica.missing_keys, 'key')} of {primary.name}, probably "
     message += "because it has evicted keys."

@@ -21,7 +21,7 @@ from clusterboot.topology import Topology
 
 
 class Durability(NamedTuple):
-    """Each node's `fitness.Setup.durability`, and the `models`, which show how primaries should persist."""
+    """Each node's `NodeSetup.durability`, and the `models`, which show how primaries should persist."""
 
     levels: Mapping[str, int]
     models: Collection[str]

@@ -14,12 +14,12 @@ from clusterboot.core.acceptance import Risk
 from clusterboot.core.nodes.leftover_settings import is_barred
 from clusterboot.core.nodes.replication_history import has_joined_since_start
 from clusterboot.core.nodes.views import View, Views, group_pairs
-from clusterboot.core.safety.fitness import Setup
+from clusterboot.core.safety.fitness import NodeSetup
 from clusterboot.resize.roll.restart_order import Group
 from clusterboot.resize.roll.weakened_nodes import lost_persistence_risks, opened_risks, shrunk_risks
 from clusterboot.topology import Topology
 
-_Shard = Sequence[Setup]
+_Shard = Sequence[NodeSetup]
 
 
 def last_restarted(views: Views, groups: Iterable[Group], finished: Collection[str]) -> list[Group]:
@@ -39,7 +39,7 @@ def last_restarted(views: Views, groups: Iterable[Group], finished: Collection[s
 
 
 def suspected_risks(
-    name: str, restarted: Group, setups: Mapping[str, Setup], topology: Topology, *, is_skipped: bool
+    name: str, restarted: Group, setups: Mapping[str, NodeSetup], topology: Topology, *, is_skipped: bool
 ) -> Iterator[Risk]:
     """Yield the ways in which its restart has probably weakened `name`, one of the `restarted` nodes.
 
@@ -73,7 +73,7 @@ def _suspected_shrinking(node: View, primary: View) -> Iterator[Risk]:
         yield risk._replace(problem=risk.problem.with_remarks(way_out))
 
 
-def _lost_persistence(node: Setup, own_shard: _Shard, others: Collection[_Shard]) -> Setup | None:
+def _lost_persistence(node: NodeSetup, own_shard: _Shard, others: Collection[_Shard]) -> NodeSetup | None:
     """Return a node of the `others` with the best persistence that `node` and its shard lack."""
     models = {setup.durability: setup for shard in others for setup in shard}
     for level in sorted(models, reverse=True):

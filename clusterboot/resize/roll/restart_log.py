@@ -10,7 +10,7 @@ from clusterboot.core.keys.expiring_keys import with_expiring_bytes
 from clusterboot.core.nodes.borrowed import original_settings
 from clusterboot.core.nodes.views import View, Views
 from clusterboot.core.observe.fit_nodes import read_logins
-from clusterboot.core.safety.fitness import Setup
+from clusterboot.core.safety.fitness import NodeSetup
 from clusterboot.errors import Problem, raise_problems
 from clusterboot.events import Note, Reporter, Warnings
 from clusterboot.resize.handover import replication_users, users_in_use
@@ -40,9 +40,9 @@ class RestartLog:
         # The users that were in use in the last group, just before its restart.
         self._users_before_restart: set[str] = set()
         # The last group's setups before and after its restart. `check_losses` compares and then clears them.
-        self._unchecked: list[tuple[Setup, Setup]] = []
+        self._unchecked: list[tuple[NodeSetup, NodeSetup]] = []
 
-    async def before(self, view: View) -> Setup:
+    async def before(self, view: View) -> NodeSetup:
         """Return the setup of a node that is about to restart."""
         setup = await self._read(view)
         # Find out now which users are in use on this node. If clients read only from this replica, no other
@@ -54,7 +54,7 @@ class RestartLog:
             self._users_before_restart.add(view.config.get("masteruser", ""))
         return setup
 
-    async def after(self, before: Setup, view: View) -> None:
+    async def after(self, before: NodeSetup, view: View) -> None:
         """Report what has changed on a node that is back, and keep both setups for `check_losses`."""
         after = await self._read(view)
         self._unchecked.append((before, after))
@@ -103,7 +103,7 @@ class RestartLog:
         return await with_expiring_bytes(self._fleet, views, pairs)
 
     async def _check_users(
-        self, before: Setup, after: Setup, members: Views, used_by_group: set[str]
+        self, before: NodeSetup, after: NodeSetup, members: Views, used_by_group: set[str]
     ) -> list[Risk]:
         lost = restarts.lost_users(before, after)
         self._acceptance.lost_users.update(lost)
@@ -126,11 +126,11 @@ class RestartLog:
             for user in needed
         ]
 
-    async def _read(self, view: View) -> Setup:
+    async def _read(self, view: View) -> NodeSetup:
         setups = await self._read_all(Views({view.name: view}))
         return setups[view.name]
 
-    async def _read_all(self, views: Views) -> dict[str, Setup]:
+    async def _read_all(self, views: Views) -> dict[str, NodeSetup]:
         setups = await read_logins(self._fleet, views)
         configs = await ask_each(self._fleet, views, ("CONFIG", "GET", "*"))
         return {

@@ -19,7 +19,7 @@ from clusterboot.core.application.users import (
     unverified_user_warning,
     unverified_users,
 )
-from clusterboot.core.safety.fitness import Setup
+from clusterboot.core.safety.fitness import NodeSetup
 from clusterboot.errors import Problem, node_problem, warning
 
 # CONFIG GET lists many settings under two names. These replacements turn an alias into the usual name.
@@ -40,16 +40,16 @@ _WIDEST_RULES = {"+": "+@all", "~": "~*", "%": "~*", "&": "&*"}
 _ACL_LIST = call_line(names=(), command="ACL LIST")
 
 
-def describe_changes(before: Setup, after: Setup) -> list[str]:
+def describe_changes(before: NodeSetup, after: NodeSetup) -> list[str]:
     """Return a phrase for each user and setting that has changed, without any secret."""
     return [*_user_changes(before, after), *_setting_changes(before.settings, after.settings)]
 
 
-def _same_version(before: Setup, after: Setup) -> bool:
+def _same_version(before: NodeSetup, after: NodeSetup) -> bool:
     return (before.view.kind, before.view.version) == (after.view.kind, after.view.version)
 
 
-def _user_changes(before: Setup, after: Setup) -> Iterator[str]:
+def _user_changes(before: NodeSetup, after: NodeSetup) -> Iterator[str]:
     if not before.users or not after.users:
         return  # the node does not show its users
     for name in sorted(before.users.keys() | after.users.keys()):
@@ -95,7 +95,7 @@ def _setting_changes(before: Mapping[str, str], after: Mapping[str, str]) -> Ite
             yield f"{name}: {show_value(before[name])} → {show_value(after[name])}"
 
 
-def lost_users(before: Setup, after: Setup) -> dict[str, Lockout]:
+def lost_users(before: NodeSetup, after: NodeSetup) -> dict[str, Lockout]:
     """Return the users who can no longer log in, as `locked_out` does."""
     if not after.users:
         return {}  # the node does not show its users
@@ -115,7 +115,7 @@ def lost_user_risk(node: str, user: str, fault: Lockout, *, replicates: bool) ->
     return Risk(problem, LOCKOUT_COST, user)
 
 
-def _partial_losses(before: Setup, after: Setup) -> Iterator[str]:
+def _partial_losses(before: NodeSetup, after: NodeSetup) -> Iterator[str]:
     """Yield the passwords and rules that the remaining users have lost. Clients may or may not need them."""
     signs = _KEY_AND_CHANNEL_SIGNS
     # Compare command rules only within one version, because each version prints them in its own way.
@@ -140,7 +140,7 @@ def _partial_losses(before: Setup, after: Setup) -> Iterator[str]:
             yield f"{join_few(lost_rules)} from the rules of the user {name}"
 
 
-def loss_warnings(before: Setup, after: Setup, users: Sequence[str]) -> dict[str, Problem]:
+def loss_warnings(before: NodeSetup, after: NodeSetup, users: Sequence[str]) -> dict[str, Problem]:
     """Return warnings about the changes that are rarely intended. Each dict key describes what was lost.
 
     `users` are the users who can no longer log in.

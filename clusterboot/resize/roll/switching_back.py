@@ -7,7 +7,7 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from clusterboot.core.nodes.views import Views
 from clusterboot.core.observe.look import look_at
 from clusterboot.core.plan.steps import Failover
-from clusterboot.core.safety.fitness import Setup
+from clusterboot.core.safety.fitness import NodeSetup
 from clusterboot.errors import Problem
 from clusterboot.resize.roll.checks import unfit_successors
 from clusterboot.resize.roll.durability import Durability, primaries_before_roll, weaker_primary_warnings
@@ -50,7 +50,7 @@ class SwitchingBack:
         """
         save_points = await ask_each(self._request.fleet, views, ("CONFIG", "GET", "save"))
         setups = {
-            name: Setup(view, parse_config(save_points[name]), users={}) for name, view in views.items()
+            name: NodeSetup(view, parse_config(save_points[name]), users={}) for name, view in views.items()
         }
         self._views = views
         self._durability = self._durability._replace(levels={name: setups[name].durability for name in views})

@@ -16,7 +16,7 @@ from clusterboot.core.acceptance import Risk
 from clusterboot.core.application.settings import persistence_of
 from clusterboot.core.nodes.views import View, to_int
 from clusterboot.core.safety.fitness import (
-    Setup,
+    NodeSetup,
     full_sync_repair,
     memory_shortage,
     open_phrase,
@@ -27,14 +27,16 @@ from clusterboot.errors import node_problem
 from clusterboot.topology import Topology
 
 
-def weakened_risks(before: Setup, after: Setup, primary: View, topology: Topology) -> Iterator[Risk]:
+def weakened_risks(before: NodeSetup, after: NodeSetup, primary: View, topology: Topology) -> Iterator[Risk]:
     """Yield the ways in which a node is weaker `after` its restart. `primary` is the primary of its shard."""
     yield from opened_risks(after, [before], primary, topology)
     yield from shrunk_risks(after.view, primary, before.view)
     yield from lost_persistence_risks(after, before)
 
 
-def opened_risks(node: Setup, models: Sequence[Setup], primary: View, topology: Topology) -> Iterator[Risk]:
+def opened_risks(
+    node: NodeSetup, models: Sequence[NodeSetup], primary: View, topology: Topology
+) -> Iterator[Risk]:
     """Yield a risk for each user that is open on `node`, but on none of the `models`."""
     name = node.view.name
     for user in opened_users(node, models, topology):
@@ -59,7 +61,7 @@ def shrunk_risks(node: View, primary: View, *former: View) -> Iterator[Risk]:
     yield Risk(node_problem("too-little-memory", message, node.name, hint=repair), shortage.cost)
 
 
-def lost_persistence_risks(node: Setup, model: Setup) -> Iterator[Risk]:
+def lost_persistence_risks(node: NodeSetup, model: NodeSetup) -> Iterator[Risk]:
     """Yield a risk if `node` is known to persist less than `model`."""
     name = node.view.name
     had_aof = persistence_of(model.known_settings) == "appendonly"

@@ -8,7 +8,7 @@ import pytest
 
 from clusterboot.core.application.acl_list import parse_users
 from clusterboot.core.plan.steps import Detach, Failover, MoveSlots, Replicate
-from clusterboot.core.safety.fitness import Setup, Transfer, transfer_risks, transfers
+from clusterboot.core.safety.fitness import NodeSetup, Transfer, transfer_risks, transfers
 from clusterboot.topology import Auth
 from tests.core.application.clusters import SIX, messages, six
 from tests.models.world import node, slots, topology
@@ -25,7 +25,7 @@ def setup(name, *users, used=50, limit=0, aof="0", policy="noeviction", expires=
     info = {**view.info, "used_memory": str(used * MB), "maxmemory": str(limit * MB), "aof_enabled": aof}
     info |= {"maxmemory_policy": policy, "db0": f"keys=10000,expires={expires}"}
     view = replace(view, info=info, databases={0: 10_000}, expiring_bytes=expiring * MB)
-    return Setup(view, {}, parse_users(users))._replace(**fields)
+    return NodeSetup(view, {}, parse_users(users))._replace(**fields)
 
 
 def with_config(node, **config):

@@ -12,7 +12,7 @@ from clusterboot.core.application.acl_list import parse_users
 from clusterboot.core.goal.adopt import adopt_cluster
 from clusterboot.core.nodes import borrowed
 from clusterboot.core.plan.steps import Failover, Restart
-from clusterboot.core.safety.fitness import Setup
+from clusterboot.core.safety.fitness import NodeSetup
 from clusterboot.errors import NodeFailed
 from clusterboot.events import Note
 from clusterboot.resize.roll.refusals import restart_refusals
@@ -28,8 +28,8 @@ TWO_SHARDS = "a:0-8191 b:8192-16383 c>a d>a e>b f>b"
 
 def test_each_change_is_named_once_and_without_secrets():
     names = ["slave-priority", "replica-priority", "masterauth", "primaryauth", "ldap.bind", "replicaof"]
-    before = Setup(six()["a"], dict.fromkeys(names, "1"), parse_users(["user app on #a1", "user old on"]))
-    after = Setup(six()["a"], dict.fromkeys([*names, "new"], ""), parse_users(["user app off #b2 +get"]))
+    before = NodeSetup(six()["a"], dict.fromkeys(names, "1"), parse_users(["user app on #a1", "user old on"]))
+    after = NodeSetup(six()["a"], dict.fromkeys([*names, "new"], ""), parse_users(["user app off #b2 +get"]))
     assert describe_changes(before, after) == [
         *(
             "user app: disabled",
@@ -52,7 +52,7 @@ def test_each_change_is_named_once_and_without_secrets():
 )
 def test_a_lost_password_or_rule_gets_a_warning(now, losses):
     users = (parse_users([f"user app on {rules}"]) for rules in ("#a1 #b2 ~x &* +get", now))
-    warnings = loss_warnings(*(Setup(six()["d"], {}, defined) for defined in users), ())
+    warnings = loss_warnings(*(NodeSetup(six()["d"], {}, defined) for defined in users), ())
     assert [text.partition(" when")[0] for text in messages(warnings.values())] == losses
 
 
