@@ -16,7 +16,7 @@ from clusterboot.base.wording import count_of, duration, join_words
 from clusterboot.core.control.boost import Boost, Helper
 from clusterboot.core.control.grace import revert_on_failure
 from clusterboot.core.control.lock import find_other_run
-from clusterboot.core.control.write_disks import FLUSH_FUNCTIONS, persist, read_persistence
+from clusterboot.core.control.persistence import FLUSH_FUNCTIONS, persist, read_persistence
 from clusterboot.core.nodes.borrowed import handshake_seconds
 from clusterboot.core.nodes.data_files import SAVE, Persistence, outdated_disk_warning
 from clusterboot.core.nodes.views import View, Views

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import asyncio
 
-from clusterboot.core.control.on_disk import failing_disks
+from clusterboot.core.control.durable_keys import failing_disks
+from clusterboot.core.control.persistence import read_persistence
 from clusterboot.core.control.save_flags import SaveFlag, SaveFlags, has_sent_keys
-from clusterboot.core.control.write_disks import read_persistence
 from clusterboot.core.nodes.data_files import Persistence
 from clusterboot.core.nodes.replication_history import has_saved, was_promoted
 from clusterboot.core.nodes.views import Views

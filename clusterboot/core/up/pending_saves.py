@@ -17,7 +17,8 @@ from typing import NoReturn
 
 from clusterboot.base.causes import Cause
 from clusterboot.base.wording import join_few
-from clusterboot.core.control.on_disk import Saver, failing_disks
+from clusterboot.core.control.durable_keys import Saver, failing_disks
+from clusterboot.core.control.persistence import read_persistence
 from clusterboot.core.control.save_flags import (
     SaveFlag,
     SaveFlags,
@@ -26,7 +27,6 @@ from clusterboot.core.control.save_flags import (
     flags_for,
     read_flags,
 )
-from clusterboot.core.control.write_disks import read_persistence
 from clusterboot.core.diagnosis.reasons import not_rebalanced_problem
 from clusterboot.core.goal.examine import Goal
 from clusterboot.core.nodes.views import View, Views

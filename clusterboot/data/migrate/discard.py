@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Mapping
 from math import inf
 
-from clusterboot.core.control.write_disks import read_persistence
+from clusterboot.core.control.persistence import read_persistence
 from clusterboot.core.nodes.data_files import outdated_disk_warning
 from clusterboot.core.nodes.views import to_int
 from clusterboot.data.compare.comparison import Comparison

@@ -23,8 +23,8 @@ from typing import NamedTuple
 
 from clusterboot.base.wording import count_of
 from clusterboot.core.control.dump_checks import checking_dumps
+from clusterboot.core.control.durable_keys import Saver, failed_save_refusals
 from clusterboot.core.control.grace import on_early_exit
-from clusterboot.core.control.on_disk import Saver, failed_save_refusals
 from clusterboot.core.nodes.known_bugs import store_elements_differently
 from clusterboot.core.nodes.views import Views
 from clusterboot.core.permissions import permission_filter

@@ -13,7 +13,7 @@ from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from clusterboot.base.deadline import progress_counter
 from clusterboot.base.slots import slot_of
 from clusterboot.base.wording import count_of
-from clusterboot.core.control.write_disks import read_persistence
+from clusterboot.core.control.persistence import read_persistence
 from clusterboot.core.keys.big_keys import max_dump_bytes
 from clusterboot.core.keys.node_keys import add_missing_keys, ask_in_db, ask_per_key, batches
 from clusterboot.core.nodes.replication_history import has_exchanged_meet, was_promoted

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Iterable, Sequence
 
 from clusterboot.base.causes import Cause
-from clusterboot.core.control.write_disks import persist, read_persistence
+from clusterboot.core.control.persistence import persist, read_persistence
 from clusterboot.core.goal.examine import Goal
 from clusterboot.core.nodes.data_files import REWRITE_AOF, SAVE, Persistence, has_aof_move_bug
 from clusterboot.core.nodes.replication_history import AOF_PREAMBLE

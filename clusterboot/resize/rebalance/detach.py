@@ -12,13 +12,13 @@ from collections.abc import Callable, Iterable
 
 from clusterboot.base.command_lines import STATUS
 from clusterboot.core.control.act import Actor
-from clusterboot.core.control.replica_wait import read_replication
-from clusterboot.core.control.write_disks import (
+from clusterboot.core.control.persistence import (
     commands_after_reset,
     persist,
     read_persistence,
     wait_for_saves,
 )
+from clusterboot.core.control.replica_wait import read_replication
 from clusterboot.core.nodes.replication_history import is_in_sync_with
 from clusterboot.core.nodes.views import Views
 from clusterboot.core.plan.steps import Detach, Forget

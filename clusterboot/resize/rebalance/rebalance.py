@@ -12,9 +12,9 @@ from itertools import chain
 
 from clusterboot.base.slots import union
 from clusterboot.base.wording import count_of
-from clusterboot.core.control.on_disk import failed_save_refusals
+from clusterboot.core.control.durable_keys import failed_save_refusals
+from clusterboot.core.control.persistence import wait_for_aof
 from clusterboot.core.control.save_flags import read_flags
-from clusterboot.core.control.write_disks import wait_for_aof
 from clusterboot.core.goal.examine import Goal
 from clusterboot.core.goal.forecast import apply_steps
 from clusterboot.core.goal.stages import balances_by_contents

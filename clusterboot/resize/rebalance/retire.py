@@ -17,7 +17,7 @@ import asyncio
 from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from clusterboot.base.wording import count_of, duration, join_few
-from clusterboot.core.control import write_disks
+from clusterboot.core.control import persistence
 from clusterboot.core.control.act import Actor
 from clusterboot.core.keys.key_copies import nodes_losing_keys
 from clusterboot.core.nodes.data_files import Persistence
@@ -120,7 +120,7 @@ async def _wait_until_idle(run: Run, names: Collection[str], views: Views) -> bo
     Returns whether any of the nodes was saving or had clients.
     """
     saving = [view for view in views.only(names).values() if is_saving(view.info)]
-    await asyncio.gather(*(write_disks.wait_for_saves(run.fleet, view, run.report) for view in saving))
+    await asyncio.gather(*(persistence.wait_for_saves(run.fleet, view, run.report) for view in saving))
     idle_seconds = _IDLE_SECONDS if run.request.stop else _IDLE_SECONDS_WITHOUT_STOP
     # Wait for clients for at most half of the remaining time, so that a short --timeout is not used up.
     limit = min(_MAX_DRAIN_SECONDS + idle_seconds, run.deadline.remaining() / 2)
@@ -265,7 +265,7 @@ async def _reset(
 
     async def reset_node(name: str) -> None:
         try:
-            disk = await write_disks.read_persistence(fleet, views[name])
+            disk = await persistence.read_persistence(fleet, views[name])
         except NodeFailed:
             return
         # Check the ID, because another server may have taken this address since the look.
@@ -276,9 +276,9 @@ async def _reset(
         # Disconnect the clients and delete the functions. The functions must go because clusterboot would
         # refuse to add a node with old functions to a cluster. If the ACL user is not allowed to run these
         # commands, the functions stay, and clients have to notice the reset on their own.
-        await _ask_or_none(fleet, name, _KILL_CLIENTS, write_disks.FLUSH_FUNCTIONS)
+        await _ask_or_none(fleet, name, _KILL_CLIENTS, persistence.FLUSH_FUNCTIONS)
         step = Reset(node=name, id=ids[name])
-        await actor.send([step], views, then=write_disks.commands_after_reset(disk_before_first_reset))
+        await actor.send([step], views, then=persistence.commands_after_reset(disk_before_first_reset))
         new_id = await _ask_or_none(fleet, name, _MYID)
         if new_id is not None and new_id != ids[name]:
             new_ids[name] = str(new_id)

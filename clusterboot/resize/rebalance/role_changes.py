@@ -20,8 +20,8 @@ from clusterboot.base.wording import duration
 from clusterboot.core.control.act import Actor
 from clusterboot.core.control.boost import Boost, Helper
 from clusterboot.core.control.grace import revert_on_failure
+from clusterboot.core.control.persistence import wait_for_aof
 from clusterboot.core.control.replica_wait import note_sync_progress, read_replication, role_changed_error
-from clusterboot.core.control.write_disks import wait_for_aof
 from clusterboot.core.goal.examine import Goal
 from clusterboot.core.nodes.borrowed import DEFAULTS, SYNC_DELAY
 from clusterboot.core.nodes.parsing import parse_fields
@@ -63,8 +63,8 @@ async def fail_over(
     """Make a replica take over from its primary, and return once all nodes in `views` agree.
 
     The replica must be in sync, and FORCE and TAKEOVER are never used. The caller has already saved the
-    replica's keys to disk (`control/on_disk`). If the failover has to wait, `report_waiting` is called with
-    the reason. A sync before or after the failover may take as long as it makes progress.
+    replica's keys to disk (`control/durable_keys`). If the failover has to wait, `report_waiting` is called
+    with the reason. A sync before or after the failover may take as long as it makes progress.
 
     Raises NodeFailed if a sync stalls, or if the replica rejects the command or has not taken over after two
     attempts.

@@ -19,7 +19,7 @@ from math import inf
 from clusterboot.base.causes import Cause
 from clusterboot.base.slots import union
 from clusterboot.base.wording import duration, join_few
-from clusterboot.core.control.write_disks import persist, read_persistence
+from clusterboot.core.control.persistence import persist, read_persistence
 from clusterboot.core.goal.examine import Goal
 from clusterboot.core.nodes.data_files import REWRITE_AOF, Persistence, with_deletion_advice
 from clusterboot.core.nodes.parsing import parse_fields

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Sequence
 
 from clusterboot.base.wording import duration
 from clusterboot.core.control.act import Actor
-from clusterboot.core.control.on_disk import Saver
+from clusterboot.core.control.durable_keys import Saver
 from clusterboot.core.nodes.views import Views
 from clusterboot.core.plan.steps import Failover, Restart
 from clusterboot.events import Note, Warn

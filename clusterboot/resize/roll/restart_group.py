@@ -7,7 +7,7 @@ from contextlib import asynccontextmanager
 from dataclasses import replace
 
 from clusterboot.base.wording import inflect, join_few
-from clusterboot.core.control.write_disks import persist, read_persistence, wait_for_aof
+from clusterboot.core.control.persistence import persist, read_persistence, wait_for_aof
 from clusterboot.core.nodes.data_files import REWRITE_AOF
 from clusterboot.core.nodes.replication_history import started_without_aof
 from clusterboot.core.nodes.views import Views

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from dataclasses import replace
 
-from clusterboot.core.control.write_disks import read_persistence
+from clusterboot.core.control.persistence import read_persistence
 from clusterboot.core.nodes.views import View, Views
 from clusterboot.core.nodes.waiting_replicas import kept_running
 from clusterboot.core.observe.look import look_at

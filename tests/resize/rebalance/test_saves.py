@@ -137,7 +137,7 @@ def fleet(monkeypatch):
     monkeypatch.setattr(stages, "settle_slots", AsyncMock(return_value=False))
     monkeypatch.setattr("clusterboot.core.control.lock.Lock.acquire", AsyncMock())
     monkeypatch.setattr("clusterboot.core.control.lock.Lock.keep_alive", AsyncMock())
-    monkeypatch.setattr("clusterboot.core.control.on_disk.wait_for_replicas", AsyncMock())
+    monkeypatch.setattr("clusterboot.core.control.durable_keys.wait_for_replicas", AsyncMock())
     return fleet
 
 

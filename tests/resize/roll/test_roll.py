@@ -96,7 +96,7 @@ def shards(monkeypatch):
 
     monkeypatch.setattr(failovers, "fail_over", fail_over)
     monkeypatch.setattr(restart_group, "wait_for_resync", AsyncMock())
-    monkeypatch.setattr("clusterboot.core.control.on_disk.wait_for_replicas", AsyncMock())
+    monkeypatch.setattr("clusterboot.core.control.durable_keys.wait_for_replicas", AsyncMock())
     monkeypatch.setattr("clusterboot.core.control.lock.Lock.keep_alive", AsyncMock())
     return shards
 

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from clusterboot.core.control import write_disks
+from clusterboot.core.control import persistence
 from clusterboot.errors import NodeFailed
 from clusterboot.events import MoveProgress
 from tests.harness.asking import failing_rebalance
@@ -183,7 +183,7 @@ def test_a_target_whose_last_save_failed_is_refused(start: Start, server_kind: s
 def test_a_stalled_save_ends_the_run(start: Start, server_kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
     nodes = saved_source(start, server_kind)
     slow_down(nodes, 0, 10**9)
-    monkeypatch.setattr(write_disks, "_STUCK_SECONDS", 1.0)
+    monkeypatch.setattr(persistence, "_STUCK_SECONDS", 1.0)
     error = failing_rebalance(retiring_source(nodes), NodeFailed, lambda event, task: None)
     assert [problem.code for problem in error.problems] == ["save-stuck"]
     assert ("disk-outdated", "n0") in [(warning.code, warning.node) for warning in error.warnings]

@@ -16,8 +16,8 @@ from collections.abc import Awaitable, Iterable, Sequence
 
 from clusterboot.base.causes import Cause
 from clusterboot.base.command_lines import STATUS
+from clusterboot.core.control.persistence import read_persistence, wait_for_aof, wait_for_saves
 from clusterboot.core.control.replica_wait import wait_for_replicas
-from clusterboot.core.control.write_disks import read_persistence, wait_for_aof, wait_for_saves
 from clusterboot.core.nodes.data_files import Persistence
 from clusterboot.core.nodes.parsing import parse_fields
 from clusterboot.core.nodes.views import View, Views, group_pairs, shows_failure, to_int

@@ -1,6 +1,6 @@
-"""Makes nodes write their memory to disk, so that a restart does not change their data.
+"""Reads a node's persistence state, waits for its saves, and makes it rewrite outdated files.
 
-`nodes/data_files` decides when this is needed.
+A rewrite keeps a restart from changing the node's data. `nodes/data_files` decides when one is needed.
 """
 
 from __future__ import annotations

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from clusterboot.core.control.on_disk import Saver
+from clusterboot.core.control.durable_keys import Saver
 from clusterboot.errors import NodeFailed
 from clusterboot.wire.ask import now
 from clusterboot.wire.replies import Rejected
