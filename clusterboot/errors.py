@@ -132,7 +132,7 @@ class Lasting(Enum):
     UNTIL_UP = auto()
     # It is probably permanent, but a run waits a while to be sure. For example, the network rules for new
     # containers may take effect a few seconds after the containers start.
-    NETWORK = auto()
+    LIKELY_PERMANENT = auto()
     # It stays until the operator fixes it. Settings do not change on their own, and a full disk stays full.
     UNTIL_FIXED = auto()
     # It follows from a choice that may be deliberate, such as the number of hosts. Monitors ignore it.

@@ -36,7 +36,7 @@ Handshakes = Mapping[str, set[Endpoint]]
 # Builds a problem that explains missing links. Such a problem also hides the problems about outdated roles
 # and slots, because the gossip that would update them needs the missing links.
 bus_problem = partial(
-    not_ready, hides=frozenset({"state-fail", "not-seen", "roles-disagree"}), lasting=Lasting.NETWORK
+    not_ready, hides=frozenset({"state-fail", "not-seen", "roles-disagree"}), lasting=Lasting.LIKELY_PERMANENT
 )
 # Maximum gaps kept per node. A node with more gaps than this is itself cut off.
 _MAX_GAPS = 50

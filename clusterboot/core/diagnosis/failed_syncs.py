@@ -65,8 +65,7 @@ def failed_syncs_problem(replica: str, primary: str, rerun: str, *, lasts: bool 
         f"most likely because {replica} cannot write to its data directory."
     )
     hint = f"{disk_advice(replica)}; {rerun}"
-    # Despite its name, `Lasting.NETWORK` fits any problem that is probably permanent but worth a short wait.
-    lasting = Lasting.NETWORK if lasts else Lasting.MAY_CLEAR
+    lasting = Lasting.LIKELY_PERMANENT if lasts else Lasting.MAY_CLEAR
     return not_ready("replica-out-of-sync", message, node=replica, peer=primary, hint=hint, lasting=lasting)
 
 

@@ -106,8 +106,10 @@ def overflow_problem(replica: str, before: BufferStats, after: BufferStats) -> P
         f"on {primary}, so the sync starts over (sync_full and {_COUNTER} are rising in INFO stats)."
     )
     remedy = raise_limit_remedy(after)
-    # Use NETWORK rather than UNTIL_FIXED, because a sync succeeds as soon as clients write less.
-    return not_ready("replica-out-of-sync", message, replica, primary, **remedy, lasting=Lasting.NETWORK)
+    # Use LIKELY_PERMANENT rather than UNTIL_FIXED, because a sync succeeds as soon as clients write less.
+    return not_ready(
+        "replica-out-of-sync", message, replica, primary, **remedy, lasting=Lasting.LIKELY_PERMANENT
+    )
 
 
 def raise_limit_remedy(buffer: BufferStats) -> Remedy:

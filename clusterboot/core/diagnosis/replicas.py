@@ -158,7 +158,7 @@ class _Replica:
         self, detail: str, hint: str | None, *, transient: bool = False, **fields: Any
     ) -> Problem:
         """Return a `sync_problem` with the general code "replica-out-of-sync"."""
-        lasting = Lasting.TRANSIENT if transient else Lasting.NETWORK
+        lasting = Lasting.TRANSIENT if transient else Lasting.LIKELY_PERMANENT
         return self.sync_problem("replica-out-of-sync", detail, hint, lasting=lasting, **fields)
 
 

@@ -10,7 +10,7 @@ from clusterboot.errors import Lasting, Problem
 # For each kind of problem, how many seconds it must stay unchanged before it counts as persistent.
 # For comparison, a replica retries its connection every second. By default, a kind without an entry never
 # counts as persistent.
-_CONFIRM_SECONDS = {Lasting.NETWORK: 10.0, Lasting.UNTIL_FIXED: 2.0, Lasting.RISKS_KEYS: 0.0}
+_CONFIRM_SECONDS = {Lasting.LIKELY_PERMANENT: 10.0, Lasting.UNTIL_FIXED: 2.0, Lasting.RISKS_KEYS: 0.0}
 
 
 def seconds_to_confirm_all(reasons: Iterable[Problem], meet_retry: float = 0.0) -> float:
@@ -20,7 +20,7 @@ def seconds_to_confirm_all(reasons: Iterable[Problem], meet_retry: float = 0.0) 
     of seconds until a lost MEET is sent again.
     """
     seconds = dict(_CONFIRM_SECONDS)
-    seconds[Lasting.NETWORK] += meet_retry
+    seconds[Lasting.LIKELY_PERMANENT] += meet_retry
     return max((seconds.get(reason.lasting, inf) for reason in reasons), default=inf)
 
 

@@ -10,7 +10,7 @@ import pytest
 from clusterboot.core.diagnosis.wait_times import seconds_to_confirm_all, seconds_to_confirm_any
 from clusterboot.errors import Lasting, not_ready, refusal
 
-PASSES, MAY_PASS, FOR_UP, NETWORK, SETTING, _BY_DESIGN, COSTS_KEYS = Lasting
+PASSES, MAY_PASS, FOR_UP, LIKELY_PERMANENT, SETTING, _BY_DESIGN, COSTS_KEYS = Lasting
 reason = partial(not_ready, "x", "a: no.")
 
 
@@ -18,8 +18,8 @@ reason = partial(not_ready, "x", "a: no.")
     ("reasons", "up", "status"),
     [
         ([SETTING], 2, 2),
-        ([NETWORK], 11, 10),
-        ([SETTING, NETWORK], 11, 2),
+        ([LIKELY_PERMANENT], 11, 10),
+        ([SETTING, LIKELY_PERMANENT], 11, 2),
         # A sync finishes eventually, and `up` waits for it even if there are other problems.
         ([SETTING, MAY_PASS], inf, 2),
         ([MAY_PASS], inf, inf),

@@ -266,7 +266,7 @@ async def test_a_node_that_answers_while_it_loads_is_named_at_the_beginning_and_
 
 
 _STAYS, _PASSES, _BROKEN = "replica-turned-away", "replica-waits", "replica-out-of-sync"
-_LASTING = {_STAYS: Lasting.UNTIL_FIXED, _PASSES: Lasting.MAY_CLEAR, _BROKEN: Lasting.NETWORK}
+_LASTING = {_STAYS: Lasting.UNTIL_FIXED, _PASSES: Lasting.MAY_CLEAR, _BROKEN: Lasting.LIKELY_PERMANENT}
 
 
 def not_in_sync(code: str) -> Problem:
