@@ -154,8 +154,8 @@ class UpResult(NamedTuple):
 
     `plan` is what was missing at the start, and `steps` is what was done. `started` counts the local servers
     that were started. `moved` and `retired` (node names) are the work of `--rebalance`. `balanced` is set if
-    the slots' contents were measured. `repaired` is true if the run finished open slots or reverted settings.
-    `given_up` repeats the `warnings` that say which redundancy the run gives up.
+    the slots' contents were measured. `cleaned_up` is true if the run finished open slots or reverted
+    settings. `given_up` repeats the `warnings` that say which redundancy the run gives up.
 
     In a dry run, `planned_moves` is what would move, and `open_slots` counts the open slots that would be
     finished first. With `mesh_only`, a dry run sets `joined` to the number of nodes that are already members.
@@ -180,7 +180,7 @@ class UpResult(NamedTuple):
     planned_moves: tuple[PlannedMove, ...] = ()
     open_slots: int = 0
     balanced: BalanceTotals | None = None
-    repaired: bool = False
+    cleaned_up: bool = False
     forecast: Forecast | None = None
     joined: int | None = None
     given_up: tuple[Problem, ...] = ()
@@ -193,7 +193,7 @@ class UpResult(NamedTuple):
         """Whether anything was changed, or in a dry run would be."""
         if self.dry_run:
             return self.had_work
-        changed_cluster = self.steps or self.moved.slots or self.retired or self.repaired
+        changed_cluster = self.steps or self.moved.slots or self.retired or self.cleaned_up
         changed_servers = self.started or self.stops.stopped
         boosted = self.boost is not None and self.boost.used
         return bool(changed_cluster or changed_servers or boosted)

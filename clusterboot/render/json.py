@@ -132,7 +132,7 @@ def validate(result: results.ValidateResult, command: str = "validate") -> Docum
             name=node.name, address=node.address, id=None, role=role, primary=primary, slots=slots
         )
         rows.append(row)
-    placement = {name: _fields(place, "role", "primary", "slots") for name, place in places.items()}
+    placement = {name: _attributes(place, "role", "primary", "slots") for name, place in places.items()}
     fields: Document = {"nodes": nodes(rows, topology), "placement": placement, "plan": _plan(result)}
     return _document(command, warnings=result.warnings, **fields)
 
@@ -161,11 +161,10 @@ def up(result: results.UpResult, errors: Sequence[Problem] = (), status: Exit | 
         "mesh": result.verdict.mesh,
         "nodes": nodes(result.nodes, result.topology),
         "steps": [{**step(done.step), "again": done.resent, "extra": done.extra} for done in result.steps],
-        # This key counts the resent steps. It is unrelated to the result's `repaired`.
         "repaired": len([done for done in result.steps if done.resent]),
         "extra_meets": len([done for done in result.steps if done.extra]),
-        "boost": _fields(boost, "used", "settings", "nodes", "restored", "reason") if boost else None,
-        "moved": {**_fields(moved, "slots", "keys"), "seconds": round(moved.seconds, 3)},
+        "boost": _attributes(boost, "used", "settings", "nodes", "restored", "reason") if boost else None,
+        "moved": {**_attributes(moved, "slots", "keys"), "seconds": round(moved.seconds, 3)},
         "retired": list(result.retired),
         "stopped": list(result.stops.stopped),
         "still_running": list(result.stops.running),
@@ -183,8 +182,8 @@ def up(result: results.UpResult, errors: Sequence[Problem] = (), status: Exit | 
 
 def _transfer(move: results.PlannedMove) -> Document:
     return {
-        **_fields(move.step, "node", "peer", "slots"),
-        **_fields(move, "keys", "method", "why_copied"),
+        **_attributes(move.step, "node", "peer", "slots"),
+        **_attributes(move, "keys", "method", "why_copied"),
         "memory": move.size,
     }
 
@@ -194,7 +193,7 @@ def _after(forecast: results.Forecast) -> list[Document]:
     for name, place in forecast.after.items():
         if name in forecast.down:
             continue
-        document = {"name": name, **_fields(place, "role", "primary", "slots")}
+        document = {"name": name, **_attributes(place, "role", "primary", "slots")}
         if not forecast.slots_known:
             document["slots"] = None
         documents.append(document)
@@ -260,7 +259,7 @@ def restore(
     result: RestoreResult, source: Sequence[str], target: str | None, errors: Sequence[Problem] = ()
 ) -> Document:
     """Return the document of `restore`, with the `errors` that stopped it."""
-    counts = _fields(result, "keys", "expired", "outdated", "kept", "replaced", "libraries")
+    counts = _attributes(result, "keys", "expired", "outdated", "kept", "replaced", "libraries")
     fields = _EMPTY_RESULT["restore"] | counts
     if result.dry_run and not errors:
         fields["memory"] = result.memory
@@ -324,13 +323,13 @@ def down(result: results.DownResult) -> Document:
     """Return the document of `down`."""
     removed_leftovers = bool(result.gone) and not result.kept
     changed = bool(result.stopped or result.reset) or removed_leftovers
-    fields = _fields(result, "stopped", "gone", "reset", "left", "kept")
+    fields = _attributes(result, "stopped", "gone", "reset", "left", "kept")
     return _document("down", changed=changed, **fields)
 
 
 def fault(result: results.FaultResult, errors: Sequence[Problem] = ()) -> Document:
     """Return the document of `fault`, with the `errors` that stopped it."""
-    fields = _fields(result, "changed", "verb", "node", "address")
+    fields = _attributes(result, "changed", "verb", "node", "address")
     return _document(
         "fault", errors=errors, warnings=result.warnings, **fields, seconds=round(result.seconds, 3)
     )
@@ -340,11 +339,11 @@ def ls(result: results.LsResult) -> Document:
     """Return the document of `ls`."""
     clusters = [
         {
-            **_fields(cluster, "name", "file"),
+            **_attributes(cluster, "name", "file"),
             "version": words.server_label(cluster.version),
             "running": len([server for server in cluster.servers if server.running]),
             "kept": cluster.kept,
-            "nodes": [_fields(server, "address", "pid", "running", "log") for server in cluster.servers],
+            "nodes": [_attributes(server, "address", "pid", "running", "log") for server in cluster.servers],
         }
         for cluster in result.clusters
     ]
@@ -370,7 +369,7 @@ def problem(reported: Problem) -> Document:
     return {
         "code": reported.code,
         "message": words.with_option_names(reported.message),
-        **_fields(reported, "node", "peer"),
+        **_attributes(reported, "node", "peer"),
         "hint": words.format_advice(reported) or None,
         **location,
         "commands": [words.with_file(command, reported.source) for command in reported.commands],
@@ -381,8 +380,7 @@ def problem(reported: Problem) -> Document:
 
 def step(planned: Step | Restart) -> Document:
     """Return a step: its kind, and its fields under their own names."""
-    field_names = planned._fields  # the NamedTuple attribute, not the function below
-    return _fields(planned, "kind", *field_names)
+    return _attributes(planned, "kind", *planned._fields)
 
 
 def nodes(rows: Sequence[results.NodeRow], topology: Topology) -> list[Document]:
@@ -391,7 +389,7 @@ def nodes(rows: Sequence[results.NodeRow], topology: Topology) -> list[Document]
     field_names = _NODE_FIELDS.split()
     documents = []
     for row in rows:
-        document = _fields(row, *field_names)
+        document = _attributes(row, *field_names)
         document["zone"] = zone_by_node.get(row.name)
         documents.append(document)
     return documents
@@ -433,7 +431,7 @@ def _plan(result: results.ValidateResult | results.UpResult) -> Document:
     return {"strategy": result.topology.strategy, "groups": result.plan.groups, "steps": steps}
 
 
-def _fields(source: object, *names: str) -> Document:
+def _attributes(source: object, *names: str) -> Document:
     """Return these attributes of `source` by name, with slots as text."""
     values = {name: getattr(source, name) for name in names}
     return {name: str(value) if isinstance(value, Slots) else value for name, value in values.items()}

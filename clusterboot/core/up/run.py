@@ -72,7 +72,7 @@ class UpHooks:
         self.contents: SlotUsage | None = None
         self.planned_moves: tuple[PlannedMove, ...] = ()
         self.moved = MoveReport()
-        self.repaired = False
+        self.settled_slots = False
         self.retired: tuple[str, ...] = ()
         self.unfinished: Problem | None = None
         self.all_moved = False
@@ -420,6 +420,6 @@ def result_so_far(run: Run, plan: Plan | None = None) -> UpResult:
         moved=rebalance.moved,
         retired=rebalance.retired,
         stops=rebalance.stops(),
-        repaired=rebalance.repaired or bool(boost.restored),
+        cleaned_up=rebalance.settled_slots or bool(boost.restored),
         planned_moves=rebalance.planned_moves if run.dry_run else (),
     )

@@ -38,7 +38,7 @@ class DiskUpdate:
 
     @property
     def _has_moved(self) -> bool:
-        return bool(self._run.rebalance.moved.slots) or self._run.rebalance.repaired
+        return bool(self._run.rebalance.moved.slots) or self._run.rebalance.settled_slots
 
     def note_keys(self, views: Views) -> None:
         """Remember which nodes have keys. That later shows which nodes this run has drained."""

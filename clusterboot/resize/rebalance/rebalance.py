@@ -359,7 +359,7 @@ class Rebalance(UpHooks):
             await self._saves.set_flags(set(self._saves.moves) - earlier_moves, goal.views)
             await resolve_disputes(run.fleet, run.actor, run.names)
             self.planned_moves = ()
-            self.repaired = True
+            self.settled_slots = True
             self._disk_update.due = True
             return await poll_goal(run)
         return goal
