@@ -246,9 +246,10 @@ class ThrowawayCluster:
             self.guardian.close()
 
     def attach(self, directory: Path, server_settings: Sequence[Sequence[Setting]]) -> None:
-        """Stand for the formed cluster that another process keeps in `directory`. Do not enter it then.
+        """Attach to the running cluster that another process keeps in `directory`, instead of starting one.
 
-        `topology` must come from that cluster's file. `server_settings` has the settings of each server.
+        Do not use this object as a context manager afterward. `topology` must come from that cluster's file.
+        `server_settings` has the settings of each server.
         """
         self.directory = directory
         self.real_topology = self.topology

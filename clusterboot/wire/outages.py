@@ -1,7 +1,7 @@
-"""Lets a long run wait out a node's passing trouble, by repeating the request that has failed.
+"""Lets a long run wait out a node's temporary failure, by repeating the failed request.
 
 Each fleet has one `Outages`. It waits for nothing until a run names the nodes that it cannot do without, and
-the kinds of trouble. Only requests that may run twice belong here (see `data/lasting_connection` for others).
+the kinds of failure. Only requests that may run twice belong here (see `data/lasting_connection` for others).
 """
 
 from __future__ import annotations

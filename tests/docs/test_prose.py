@@ -28,6 +28,9 @@ PHRASES = {
     r'folders?\b(?!":)': "directory",  # but it is the name of a JSON field
     r"host names?": "hostname",
     r"time to live": "TTL",
+    r"in vain": "without success, or what failed",
+    r"speaks? against": "the drawbacks",
+    r"passing trouble": "temporary failures",
 }
 SOURCES = {name: text for name, text in TEXTS.items() if re.fullmatch(r"clusterboot/.*\.py", name)}
 _COMMENT = re.compile(r'""".*?"""|(?:^|  )# [^\n]*', re.DOTALL | re.MULTILINE)

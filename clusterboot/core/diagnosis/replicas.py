@@ -138,7 +138,7 @@ class _Replica:
 
     @property
     def other_port(self) -> OtherPort | None:
-        """The port that it dials in vain, if its primary announces that port without listening on it."""
+        """The port that the replica cannot connect to, if its primary announces it but does not listen."""
         node = next((node for node in self.nodes if node.name == self.primary), None)
         if node is None or self.primary_view is None or self.accepted:
             return None

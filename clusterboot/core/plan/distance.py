@@ -46,7 +46,7 @@ def closeness(node: Node, other: Node | None) -> int:
 
 
 class Cost(NamedTuple):
-    """What speaks against a replica in a shard, the most important thing first. Lower is better.
+    """The drawbacks of placing a replica in a shard, the most important first. Lower is better.
 
     `closeness`: how close the replica is to the shard's other nodes.
     `single_points`: how many zones and hosts have all nodes of the shard. This decides only between shards of

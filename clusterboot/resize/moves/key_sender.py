@@ -321,7 +321,7 @@ class KeySender:
         The target's copy of such a key is deleted if the key is `replaceable`.
 
         A key can be too big at this point if it has grown since it was measured, or if the source has slowed
-        down. `waited` is how many seconds we waited in vain for a MIGRATE of only this key. If that was the
+        down. `waited` is how many seconds a MIGRATE of only this key went unanswered. If that was the
         whole timeout, a lower size limit applies (see `_SAFETY_FACTOR`).
         """
         await self._wait_for_target()

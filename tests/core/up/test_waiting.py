@@ -88,7 +88,7 @@ def test_without_wait_a_node_that_is_away_ends_the_run_at_once() -> None:
     assert (round(ended.seconds), ended.notes) == (0, [])
 
 
-def test_after_waiting_in_vain_every_missing_node_is_named_with_its_last_problem() -> None:
+def test_after_the_wait_times_out_every_missing_node_is_named_with_its_last_problem() -> None:
     ended = run(Late({"b": [(9, REFUSED), (FOREVER, SILENT)], "d": [(FOREVER, REFUSED)]}), 20)
     assert errors(ended) == [(SILENT, "b", ()), (REFUSED, "d", ())]
     assert all(problem.message.endswith(" (waited 20 s).") for problem in ended.ended.problems)

@@ -109,7 +109,7 @@ def test_slots_that_cannot_be_copied_wait_for_the_former_primary(server_kind, st
 
 
 def _replace_source(six: Nodes, retries: int) -> None:
-    """Kill n0 during a task, and promote its replica once the target has retried that often in vain."""
+    """Kill n0 during a task, and promote its replica once the target has failed that many retries."""
 
     def has_failed(task: Job) -> bool:
         return task.state in ("failed", "canceled") and task.retries >= retries
