@@ -286,8 +286,7 @@ def _explain_value(violation: Violation, name: str = "") -> tuple[str, str, str 
         return "topology-invalid-value", f"a topology file must be {spec.expected}{found_suffix}", None
     name = name or _key_name(path)
     if value is EMPTY:
-        explain = _explain_template_null if span.text == TEMPLATE_NULL else _explain_empty
-        message, hint = explain(violation, name)
+        message, hint = _explain_empty(violation, name)
         return "topology-no-value", message, hint
     if spec is keys.VERSION and type(value) is int:
         message = f"version {value} is not supported; this release of clusterboot reads version 1"
@@ -314,6 +313,8 @@ def _explain_value(violation: Violation, name: str = "") -> tuple[str, str, str 
 
 def _explain_empty(violation: Violation, name: str) -> tuple[str, str]:
     """Return the message and the hint for an empty value, whether under a key or in a list."""
+    if violation.span.text == TEMPLATE_NULL:
+        return _explain_template_null(violation, name)
     if violation.spec is keys.SETTING:
         # Do not show the setting's name, because it may be a password, as in {requirepass, secret}.
         return "this setting has no value", _NAME_VALUE_HINT

@@ -125,7 +125,7 @@ def test_every_option_and_every_input_of_the_action_is_documented() -> None:
         for option in options_of(command) - {"--help"}:
             assert option[0] != "-" or re.search(rf"`(?:[^`\n]* )?{option}\b", text), (name, option)
     for name in _OPTIONS:
-        assert f"`--redis-cluster-{name.replace('_', '-')} " in PAGES["testing"]
+        assert f"`--redis-cluster-{name.replace('_', '-')}=" in PAGES["testing"]
         assert f"`redis_cluster_{name}`" in PAGES["testing"]
     for name in yaml.safe_load((ROOT / "action.yml").read_text())["inputs"]:
         assert re.search(rf"^\|[^|]*`{name}`", PAGES["ci"], re.MULTILINE), name

@@ -40,11 +40,11 @@ def two_domain_warnings(topology: Topology, primary_count: int) -> Iterator[Prob
     """Yield a warning if the nodes are in exactly two zones or, within one zone, on exactly two hosts."""
     by_zone, by_host = failure_domains(topology)
     sites = {by_zone.get(name, name) for name in topology.names}
-    domain, code = ("zone", "two-zones")
+    domain = "zone"
     # Hosts count only within one zone. An address that occurs in several zones is that of a NAT.
     if len(sites) == 1 or by_zone == by_host:
         sites = {by_host.get(name, name) for name in topology.names}
-        domain, code = ("host", "two-hosts")
+        domain = "host"
     if len(sites) != 2:
         return
     message = (
@@ -55,7 +55,9 @@ def two_domain_warnings(topology: Topology, primary_count: int) -> Iterator[Prob
     more = f"a third and a fourth {domain}" if primary_count == 4 else f"a third {domain}"
     hint = f"to survive that, it takes {more}. Add nodes there"
     hint += f", and run '{REBALANCE}' if the cluster is already formed"
-    yield warning(code, message, hint=hint, lasting=Lasting.BY_DESIGN)
+    yield warning(
+        "two-zones" if domain == "zone" else "two-hosts", message, hint=hint, lasting=Lasting.BY_DESIGN
+    )
 
 
 def _cannot_be_better(domain: str, topology: Topology, primary_of: Mapping[str, str]) -> bool:
