@@ -39,22 +39,25 @@ def shared_domain_warnings(
 def two_domain_warnings(topology: Topology, primary_count: int) -> Iterator[Problem]:
     """Yield a warning if the nodes are in exactly two zones or, within one zone, on exactly two hosts."""
     by_zone, by_host = failure_domains(topology)
-    sites = {by_zone.get(name, name) for name in topology.names}
+    sites = {by_zone.get(name) for name in topology.names}
     domain = "zone"
     # Hosts count only within one zone. An address that occurs in several zones is that of a NAT.
     if len(sites) == 1 or by_zone == by_host:
-        sites = {by_host.get(name, name) for name in topology.names}
+        sites = {by_host.get(name) for name in topology.names}
         domain = "host"
-    if len(sites) != 2:
+    known_sites = sorted(filter(None, sites))  # a node on loopback has no known host
+    if len(sites) != 2 or len(known_sites) != 2:
         return
     message = (
-        f"every node is {' or '.join(sorted(sites))}. If a {domain} with at least half of the primaries "
+        f"every node is {' or '.join(known_sites)}. If a {domain} with at least half of the primaries "
         "fails, the rest have no majority, so no replica can take over."
     )
     # Only four primaries cannot be spread over three domains so that each has fewer than half.
     more = f"a third and a fourth {domain}" if primary_count == 4 else f"a third {domain}"
-    hint = f"to survive that, it takes {more}. Add nodes there"
-    hint += f", and run '{REBALANCE}' if the cluster is already formed"
+    new_nodes = "a node" if primary_count % 2 else "two nodes"
+    # Without `primaries`, the new nodes could add a shard, which may crowd a domain again.
+    hint = f"to survive that, it takes {more}. Add at least {new_nodes} there, "
+    hint += f"set 'primaries: {primary_count}', and run '{REBALANCE}' if the cluster is already formed"
     yield warning(
         "two-zones" if domain == "zone" else "two-hosts", message, hint=hint, lasting=Lasting.BY_DESIGN
     )

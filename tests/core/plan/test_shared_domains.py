@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections import Counter
+
 import pytest
 
 from clusterboot.core.plan.placement import place_nodes
@@ -36,11 +38,30 @@ def test_two_hosts_are_told_that_it_takes_a_third():
         "have no majority, so no replica can take over."
     )
     assert warning.hint == (
-        "to survive that, it takes a third host. Add nodes there, and run "
+        "to survive that, it takes a third host. Add at least a node there, set 'primaries: 3', and run "
         "'clusterboot up TOPOLOGY --rebalance' if the cluster is already formed"
     )
-    [with_four_primaries] = two_domain_warnings("a a a a b b b b")
-    assert "a third and a fourth host" in with_four_primaries.hint
+
+
+@pytest.mark.parametrize(
+    ("primaries", "advice", "new_hosts"),
+    [
+        (3, "a third host. Add at least a node", "c"),
+        (3, "a third host. Add at least a node", "cc"),
+        (4, "a third and a fourth host. Add at least two nodes", "cd"),
+        (5, "a third host. Add at least a node", "c"),
+        (6, "a third host. Add at least two nodes", "cc"),
+    ],
+)
+def test_after_following_the_hint_any_host_may_fail(primaries, advice, new_hosts):
+    hosts = "ab" * primaries
+    [warning] = two_domain_warnings(" ".join(hosts))
+    assert f"{advice} there, set 'primaries: {primaries}'" in warning.hint
+    nodes = [node(f"n{number}", host=host) for number, host in enumerate(hosts + new_hosts)]
+    placement = place_nodes(topology(*nodes, replicas=1, primaries=primaries))
+    per_host = Counter(node.host for node in nodes if placement.places[node.name].slots)
+    assert (per_host.total(), placement.warnings) == (primaries, ())
+    assert max(per_host.values()) < primaries / 2
 
 
 @pytest.mark.parametrize(
