@@ -87,10 +87,13 @@ _LAST_USER = pytest.StashKey[str]()
 _AWAITS_CLEANING = pytest.StashKey[bool]()
 
 
-def pytest_sessionstart(session: pytest.Session) -> None:
-    """Read the variables that name a cluster, before a test can change them."""
+def pytest_configure(config: pytest.Config) -> None:
+    """Read the variables that name a cluster, before a test can change them.
+
+    Unlike the hooks of a session, this also runs if a test module loads the plugin.
+    """
     variables = {name: os.environ[name] for name in _CLUSTER_VARIABLES if os.environ.get(name)}
-    session.config.stash[_ENVIRONMENT] = variables
+    config.stash[_ENVIRONMENT] = variables
 
 
 @pytest.hookimpl(hookwrapper=True)
@@ -236,7 +239,7 @@ def _open_session(config: pytest.Config) -> _Session:
     with ExitStack() as stack:
         try:
             options = _read_options(config)
-            environment = config.stash.get(_ENVIRONMENT, {})
+            environment = config.stash[_ENVIRONMENT]
             is_worker = hasattr(config, "workerinput")  # set by pytest-xdist
             choice = choose(environment, options.server_options, options.topology, stack, is_worker=is_worker)
             config.stash[_NOTE] = choice.note

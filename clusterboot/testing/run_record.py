@@ -105,7 +105,7 @@ def copy_other_logs(cluster: ThrowawayCluster, directory: Path) -> None:
 def write_record(cluster: ThrowawayCluster, setups: Setups) -> None:
     """Describe the formed cluster of `run`. Raises UsageError."""
     document = {
-        "version": __version__,
+        "format": __version__,
         "addresses": cluster.addresses,
         "binary": cluster.binary,
         "settings": cluster.settings,
@@ -135,7 +135,7 @@ def find_record(file: Path) -> RunRecord | None:
         document = json.loads((directory / _RECORD).read_bytes())
         topology = topology_file.read(directory / TOPOLOGY_FILE)
         addresses = [node.address for node in topology.nodes]
-        if document["version"] != __version__ or document["addresses"] != addresses:
+        if document["format"] != __version__ or document["addresses"] != addresses:
             return None
         no_logins = dict.fromkeys(topology.names, (None, None))
         own_servers(file, topology, no_logins)  # raises unless the guardian is running

@@ -202,7 +202,7 @@ def test_only_a_live_run_is_trusted_and_only_those_who_take_turns_share_its_clus
     document = json.loads(record.read_text())
     for path, text in (
         (file, file.read_text().replace("127.0.0.1", "127.0.0.2")),
-        (record, json.dumps(document | {"version": "1.99.0"})),
+        (record, json.dumps(document | {"format": "1.99.0"})),
         (record, json.dumps(document | {"binary": [*document["binary"], "one more field"]})),
         (record, json.dumps({"format": 1})),
         (record, "[]"),
@@ -261,6 +261,21 @@ def test_pytest_says_when_the_keys_of_run_are_lost(
     ended = start(*ONE, "--server", binary(any_kind()), "--", "sh", "-c", script).end(timeout=300)
     assert ended.exit == 0, ended
     assert ended.out.count(b"so it was started again without its keys") == 1
+
+
+def test_a_plugin_that_a_test_module_loads_uses_the_cluster_of_run(
+    pytester: pytest.Pytester, start: Start
+) -> None:
+    suite = pytester.makepyfile(
+        """
+        import os
+        pytest_plugins = ["clusterboot.pytest_plugin"]
+        def test_it(redis_cluster): assert redis_cluster.url == os.environ["REDIS_URL"]
+        """
+    )
+    command = ("env", "PYTEST_DISABLE_PLUGIN_AUTOLOAD=1", sys.executable, "-m", "pytest", suite)
+    ended = start(*ONE, "--server", binary(any_kind()), "--", *command).end(timeout=300)
+    assert ended.exit == 0, ended
 
 
 def test_a_nested_run_passes_on_nothing_of_the_outer_cluster(start: Start) -> None:
