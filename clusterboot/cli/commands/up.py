@@ -334,12 +334,15 @@ def _connect_hint(result: UpResult, credentials: Mapping[str, Credential]) -> st
 
 
 def _offering_other_ports(problem: Problem, spawned: SpawnResult) -> Problem:
-    """Replace the advice to adapt a server that is probably unrelated, such as the machine's own Redis."""
-    looks_unrelated = problem.cause in Cause.CLUSTER_DISABLED | Cause.WRONG_LOGIN | Cause.NOT_REDIS
-    if not looks_unrelated or problem.node not in spawned.foreign:
+    """Offer other ports if the problem's server may be unrelated, such as the machine's own Redis."""
+    if problem.node not in spawned.foreign:
         return problem
-    hint = "choose other ports in the topology, because --spawn did not start this server. "
-    return problem.with_hint(f"{hint}If it is meant to join, see '{STATUS}'")
+    if problem.cause in Cause.CLUSTER_DISABLED | Cause.NOT_REDIS:
+        hint = "choose other ports in the topology, because --spawn did not start this server. "
+        return problem.with_hint(f"{hint}If it is meant to join, see '{STATUS}'")
+    if problem.cause is Cause.WRONG_LOGIN:  # it may well be a node of this cluster
+        return problem.with_remarks("if this server is not meant to join, choose other ports in the topology")
+    return problem
 
 
 def _fail(shell: Shell, error: ClusterbootError, spawned: SpawnResult | None) -> Exit:

@@ -57,7 +57,9 @@ def test_other_ports_are_offered_if_the_machines_own_server_has_one(any_server, 
     file = _file(tmp_path, any_server, [*own.addresses, *others])
     [problem] = problems(run("up", file, "--spawn", "-o", "json", exit=5))
     assert problem["node"] == own.addresses[0]
-    assert problem["hint"].startswith("choose other ports in the topology, because --spawn did not start")
+    first_advice, offer, _ = problem["hint"].partition("choose other ports in the topology")
+    assert offer
+    assert "password" in first_advice if password else not first_advice
     run("up", _file(tmp_path, any_server, [first, *others]), "--spawn")
     assert len(run("down", file, "-o", "json").json()["stopped"]) == 4
 
