@@ -17,7 +17,7 @@ ProblemFilter = Callable[[Sequence[Problem]], Sequence[Problem]]
 """Takes the problems that a check has found, and returns those that block the run."""
 
 # This offers no ACL SETUSER line, because the dry run's user may be meant to stay read-only.
-_HINT = "a dry run works without that, but the user of the real run needs these ACL rules:"
+_HINT = "a dry run works without that. The real run's user needs this user's ACL rules, and also:"
 
 
 def all_blocking(problems: Sequence[Problem]) -> Sequence[Problem]:

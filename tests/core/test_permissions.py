@@ -26,7 +26,7 @@ def test_a_dry_run_names_each_rule_for_the_real_run_once():
     [warning] = warnings
     assert (warning.code, warning.exit) == ("no-permission", Exit.DONE)
     assert warning.advice == (
-        "a dry run works without that, but the user of the real run needs these ACL rules:\n"
+        "a dry run works without that. The real run's user needs this user's ACL rules, and also:\n"
         '"+cluster|meet" +migrate "~*"'
     )
     assert pickle.loads(pickle.dumps(warning)) == warning
