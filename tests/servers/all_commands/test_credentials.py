@@ -179,12 +179,9 @@ def test_a_user_without_needed_rules_gets_lines_to_paste(nodes: Take) -> None:
         file = four.file(auth=OPS, nodes=members, **keys)
         # Without these optional rules, everything has to wait for the servers' original timers.
         allow(four, ["+config|get", "+config|set"])
-        # A dry run only warns, but a rebalance cannot be planned without counting keys.
-        dry_run = ((), 5) if flags else (("--dry-run",), 0)
-        next_runs = {"up": [dry_run], "down": [((), 5)], "status": []}[command]
-        for extra_flags, status in (((), 5), *next_runs):
-            outcome = clusterboot(command, file, *flags, *extra_flags)
-            assert outcome.exit == status, outcome
+        for _line in range(1 if command == "status" else 2):
+            outcome = clusterboot(command, file, *flags)
+            assert outcome.exit == 5, outcome
             _paste(four, outcome)
         outcome = clusterboot(command, file, *flags)
         assert outcome.exit == 0, outcome

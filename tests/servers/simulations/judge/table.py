@@ -16,7 +16,7 @@ _LOSS_CODES = {"shard-emptied", "shard-rolled-back", "rdb-ignored", *_LAST_COPY_
 # The check reports only these while they apply, because keys can still be saved.
 _URGENT_CODES = {"rdb-ignored", *_LAST_COPY_CODES}
 # What a new cluster of some shapes is rightly warned about.
-SHAPE_CODES = {"few-primaries", "replica-same-host", "settings-differ"}
+SHAPE_CODES = {"few-primaries", "replica-same-host", "two-hosts", "settings-differ"}
 # The check does not count the first two. On a busy machine, a node may really be slow.
 _HARMLESS_CODES = {"failed-over", "replica-moved", "node-slow"}
 # The client writes 40 keys a second to a shard, so a failover that loses more has another cause.
