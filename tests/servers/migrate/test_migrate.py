@@ -161,7 +161,8 @@ def test_a_capped_stream_is_replayed_and_its_group_reports_the_true_lag(cluster,
                 last = client.call_all([(*add, 1), read])[0]
                 wait_until(lambda last=last: move.target.ok(0, "XRANGE", "events", last, last), "followed")
             assert confirm(process).exit == 0
-    assert "calls=4," in move.target.info(0, "commandstats")["cmdstat_xadd"]
+    # Four replays, and the probe for the permission.
+    assert re.fullmatch("calls=5,.*,failed_calls=1", move.target.info(0, "commandstats")["cmdstat_xadd"])
     assert pairs(move.target.ok(0, "XINFO", "GROUPS", "events")[0])["lag"] == 0
     run("compare", move.source.path, move.target.path)
 
