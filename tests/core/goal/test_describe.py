@@ -18,6 +18,7 @@ from clusterboot.core.goal.adopt import adopt_cluster
 from clusterboot.core.goal.describe import Answers, describe_cluster
 from clusterboot.core.nodes.views import Views
 from clusterboot.core.plan.placement import place_nodes
+from clusterboot.core.plan.shared_domains import host_by_node
 from clusterboot.core.plan.steps import Failover, MoveSlots, Plan, plan_steps
 from clusterboot.topology import Announce, Node, Topology, load
 from clusterboot.topology.writer import live_cluster_yaml
@@ -89,6 +90,8 @@ def assert_nothing_to_do(topology, world):
         codes = set(codes_of(adopted.target.warnings))
         if len(topology.nodes) == 1 + topology.replicas:
             codes.discard("failed-over")  # a single shard is the same as in a new cluster
+        if len(set(host_by_node(topology).values())) == 2:
+            codes.discard("two-hosts")
         assert codes <= {"few-primaries", "replica-same-host", "majority-at-risk"}
 
 
