@@ -23,7 +23,7 @@ jobs:
       matrix:
         command: ${{ fromJSON(inputs.release && '["CLUSTERBOOT_TEST_TURN=all .ci/run", "make more-versions"]' || '[".ci/run"]') }}
     runs-on: ubuntu-latest
-    timeout-minutes: 120
+    timeout-minutes: 180
     container:
       image: python:3.11-bookworm
       options: --privileged --init
