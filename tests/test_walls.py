@@ -74,7 +74,7 @@ IMPURE = {"base/background", "base/deadline", "base/signals"}
 WORLD = {
     *("os", "io", "sys", "socket", "ssl", "select", "signal", "subprocess", "shutil", "tempfile", "glob"),
     *("time", "datetime", "random", "secrets", "uuid", "asyncio", "threading", "multiprocessing", "logging"),
-    *("http", "urllib", "getpass", "platform", "locale"),
+    *("http", "urllib", "getpass", "platform", "locale", "_thread"),
 }
 # The packages that may read a problem's code. The rest decide by its cause, or by the data it was made from.
 CODE_READERS = {"errors", "render"}

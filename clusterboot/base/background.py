@@ -10,9 +10,10 @@ from __future__ import annotations
 
 import os
 import sys
+from _thread import TIMEOUT_MAX, start_new_thread
 from collections.abc import Callable
 from pathlib import Path
-from threading import TIMEOUT_MAX, Thread
+from queue import Empty, SimpleQueue
 from typing import TypeVar
 
 T = TypeVar("T")
@@ -55,20 +56,25 @@ def call_with_timeout(seconds: float | None, work: Callable[[], T]) -> T:
     """
     if seconds is None:
         return work()
-    # Import this late, because it imports logging. A command that opens no connections does not otherwise
-    # need logging.
-    from concurrent.futures import Future
-
-    future: Future[T] = Future()
+    # The result is wrapped in a tuple, to tell it from an error.
+    outcomes: SimpleQueue[tuple[T] | BaseException] = SimpleQueue()
 
     def run_work() -> None:
         try:
-            future.set_result(work())
+            outcomes.put((work(),))
         except BaseException as error:
-            future.set_exception(error)
+            outcomes.put(error)
 
+    # Do not use `Thread` or `Future`. They handle their locks in Python code, where the exception of a signal
+    # handler can turn into a RuntimeError. The signal would then be lost.
     try:
-        Thread(target=run_work, daemon=True).start()
+        start_new_thread(run_work, ())
     except RuntimeError:  # the process limit allows no new thread, so run `work` without a timeout
         return work()
-    return future.result(timeout=min(seconds, TIMEOUT_MAX))
+    try:
+        outcome = outcomes.get(timeout=min(max(seconds, 0), TIMEOUT_MAX))
+    except Empty:
+        raise TimeoutError from None
+    if isinstance(outcome, BaseException):
+        raise outcome
+    return outcome[0]
