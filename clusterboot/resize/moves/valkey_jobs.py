@@ -279,6 +279,8 @@ class ValkeyPace(JobPace):
             self.keys = min(self._SMALL_JOB_KEYS, byte_threshold_in_keys)
         self.slots = self._max_slots
         self._min_keys = max(1, self.keys // 16)
+        # A job with no more keys than this is close to the smallest that the limits allow.
+        self._tiny_job_keys = 2 * max(self._min_keys, source.key_count // max(slot_count, 1))
         self._shortest_pause = inf
         self._had_minimal_job = False
         self._jobs_since_starved = 0
@@ -301,6 +303,10 @@ class ValkeyPace(JobPace):
         self._jobs_since_starved += 1
         if self._jobs_since_starved % self._RECOVERY_JOBS == 0:
             self.slots = min(self._max_slots, 2 * self.slots)
+        if keys <= self._tiny_job_keys:
+            # Let the shortest pause rise again. The host may have become busy, and every job makes the job
+            # log longer. A pause that no job can match any more would keep all later jobs tiny.
+            self._shortest_pause *= 2
         self._shortest_pause = min(self._shortest_pause, paused)
         if keys <= self._FEW_KEYS or slots == 1:
             self._had_minimal_job = True

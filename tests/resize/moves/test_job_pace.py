@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from itertools import chain, repeat
 
 import pytest
 from hypothesis import given
@@ -83,6 +84,24 @@ def test_a_long_fork_does_not_make_jobs_small(keys: int, most: int) -> None:
     jobs = jobs_for(keys, lambda keys: max(0.5, keys / 1e6))
     assert len(jobs) < most
     assert max(jobs) < 800_000
+
+
+@pytest.mark.parametrize(("keys", "busy_pause"), [(655_000, 0.15), (20_000_000, 0.4), (200_000_000, 0.6)])
+def test_a_source_that_has_become_busy_is_not_paused_for_thousands_of_tiny_jobs(
+    keys: int, busy_pause: float
+) -> None:
+    pauses = chain([0.03], repeat(busy_pause))
+    became_busy = jobs_for(keys, lambda keys: next(pauses) + keys / 1e6)
+    always_busy = jobs_for(keys, lambda keys: busy_pause + keys / 1e6)
+    assert len(became_busy) < len(always_busy) + 20
+
+
+def test_slots_with_very_many_keys_do_not_excuse_long_pauses_in_later_jobs() -> None:
+    pace = valkey_jobs.ValkeyPace(source_with(20_000_000))
+    pace.learn(20, 25_000, 0.04, 0.2)
+    for _ in range(8):
+        pace.learn(1, 1_000_000, 1.0, 1.5)
+    assert pace.keys < 300_000
 
 
 @pytest.mark.parametrize(("blocked", "rest"), [(0.03, 0.0), (0.18, 0.09), (30.0, 0.25)])

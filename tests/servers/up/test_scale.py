@@ -94,8 +94,7 @@ def test_a_large_move_ends_well_if_its_source_fails_over_and_returns(start: Star
         nodes.servers.kill(0)
         nodes.until(lambda: nodes.info(3, "replication")["role"] == "master", "its replica serves")
         nodes.servers.restart(0)
-        # On a busy machine, jobs shrink and the move takes minutes. A stuck run stops on its own.
-        _, errors = process.communicate(timeout=900)
+        _, errors = process.communicate(timeout=900)  # a stuck run stops on its own
     assert process.returncode == 0, errors
     assert sum(nodes.ok(index, "DBSIZE") for index in (1, 2, 3)) == 16382 * 40
     assert [job_log(nodes, index) for index in range(4)] == [("1000", "1")] * 4
