@@ -27,7 +27,7 @@ def assert_no_port_for_a_cluster(server):
 
 def unclaimed(count):
     """Return free ports that no other test claims, because they are just below `PORTS`."""
-    below = range(PORTS.start - 100, PORTS.start)
+    below = range(PORTS[0] - 100, PORTS[0])
     return [port for port in below if harness.free(HOST, port, port + 10000)][:count]
 
 
@@ -50,6 +50,10 @@ def test_a_claim_also_holds_against_ports_that_are_10000_apart():
 def test_no_bus_port_is_a_client_port_or_that_of_an_outgoing_connection():
     assert PORTS[-1] < PORTS[0] + 10000
     assert PORTS[-1] + 10000 < 32768
+
+
+def test_the_bus_ports_of_a_local_cluster_at_7000_stay_free():
+    assert not set(PORTS) & {port + 10000 for port in range(7000, 7100)}
 
 
 @pytest.mark.server
