@@ -251,6 +251,8 @@ class ValkeyPace(JobPace):
     _LARGE_JOB_PAUSE = 0.18
     # Deleting this many keys adds little to the fork and the pause.
     _FEW_KEYS = 2_500
+    # A job may always block its source this many times as long as the fork and the pause alone.
+    _PAUSE_MARGIN = 1.5
     # A starved job (see `Window`) halves the slot limit. The limit doubles after this many successful jobs.
     _RECOVERY_JOBS = 8
     # If a job blocked clients for longer than this, wait before the next job so that clients can catch up.
@@ -279,8 +281,7 @@ class ValkeyPace(JobPace):
             self.keys = min(self._SMALL_JOB_KEYS, byte_threshold_in_keys)
         self.slots = self._max_slots
         self._min_keys = max(1, self.keys // 16)
-        # A job with no more keys than this is close to the smallest that the limits allow.
-        self._tiny_job_keys = 2 * max(self._min_keys, source.key_count // max(slot_count, 1))
+        self._average_slot_keys = source.key_count / max(slot_count, 1)
         self._shortest_pause = inf
         self._had_minimal_job = False
         self._jobs_since_starved = 0
@@ -303,21 +304,13 @@ class ValkeyPace(JobPace):
         self._jobs_since_starved += 1
         if self._jobs_since_starved % self._RECOVERY_JOBS == 0:
             self.slots = min(self._max_slots, 2 * self.slots)
-        if keys <= self._tiny_job_keys:
-            # Let the shortest pause rise again. The host may have become busy, and every job makes the job
-            # log longer. A pause that no job can match any more would keep all later jobs tiny.
-            self._shortest_pause *= 2
-        self._shortest_pause = min(self._shortest_pause, paused)
-        if keys <= self._FEW_KEYS or slots == 1:
-            self._had_minimal_job = True
-        # The shortest pause shows the cost of the fork and the write pause only if some job was minimal.
-        unavoidable_pause = self._shortest_pause if self._had_minimal_job else 0.0
+        unavoidable_pause = self._learn_unavoidable_pause(slots, keys, paused)
         # The duration and the pause each allow the next job to move some factor times this job's keys.
         duration_factor = self.ideal_seconds(unavoidable_pause) / max(seconds, 0.001)
         was_near_limit = keys > self.keys // 4  # a job far below the key limit says little about that limit
         took_too_long = duration_factor < 1
         if was_near_limit or took_too_long:
-            allowed_pause = max(self._ideal_pause, 1.5 * unavoidable_pause)
+            allowed_pause = max(self._ideal_pause, self._PAUSE_MARGIN * unavoidable_pause)
             pause_factor = allowed_pause / max(paused, 0.001)
             factor = min(duration_factor, pause_factor)
             # Add half a slot, because `next_window` rounds down to whole slots.
@@ -326,6 +319,25 @@ class ValkeyPace(JobPace):
             lowest = max(self._min_keys, self.keys // 4)
             highest = 4 * self.keys
             self.keys = max(lowest, min(highest, ideal_keys))
+
+    def _learn_unavoidable_pause(self, slots: int, keys: int, paused: float) -> float:
+        """Return how long the fork and the write pause alone block the source, or 0 if that is unknown.
+
+        That changes during a move, with the load on the host and the length of the job log.
+        """
+        has_become_faster = paused * self._PAUSE_MARGIN < self._shortest_pause
+        if has_become_faster:
+            self._had_minimal_job = False  # measure again
+        is_one_ordinary_slot = slots == 1 and keys <= 2 * self._average_slot_keys
+        if is_one_ordinary_slot or keys <= 2 * self._min_keys:
+            # Jobs can hardly get smaller, so let the shortest pause rise. If no job could match it any more,
+            # all later jobs would be this small.
+            self._shortest_pause *= 2
+        self._shortest_pause = min(self._shortest_pause, paused)
+        if keys <= self._FEW_KEYS or slots == 1:
+            self._had_minimal_job = True
+        # The shortest pause shows the cost of the fork and the write pause only if some job was minimal.
+        return self._shortest_pause if self._had_minimal_job else 0.0
 
     def record_starvation(self, slots: int) -> None:
         """Halve the slot limit after a starved job (see `Window`). `slots` is the job's number of slots."""

@@ -96,6 +96,19 @@ def test_a_source_that_has_become_busy_is_not_paused_for_thousands_of_tiny_jobs(
     assert len(became_busy) < len(always_busy) + 20
 
 
+def test_pauses_are_short_again_after_a_busy_spell() -> None:
+    forks = chain([0.03], repeat(1.0, 20), repeat(0.03))
+    jobs = jobs_for(200_000_000, lambda keys: next(forks) + keys * 1.5e-6)
+    assert 0.03 + max(jobs[30:]) * 1.5e-6 < 0.2
+
+
+def test_jobs_of_two_full_slots_do_not_excuse_jobs_of_three() -> None:
+    pace = valkey_jobs.ValkeyPace(source_with(16384 * 150_000))
+    for slots in (1, 2, 2, 2):
+        pace.learn(slots, slots * 150_000, 0.02 + slots * 0.3, 1.0)
+    assert pace.keys < 3 * 150_000
+
+
 def test_slots_with_very_many_keys_do_not_excuse_long_pauses_in_later_jobs() -> None:
     pace = valkey_jobs.ValkeyPace(source_with(20_000_000))
     pace.learn(20, 25_000, 0.04, 0.2)
