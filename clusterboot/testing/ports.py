@@ -18,8 +18,8 @@ from clusterboot.local.server import bind_error
 HOST = "127.0.0.1"
 # The client ports to choose from. The bus ports are 10000 higher, so the two ranges do not overlap. Both stay
 # below 32768, where the ports of outgoing connections begin, and leave room for examples/on_free_ports.py.
-# The gap is for the bus ports of local clusters, whose client ports usually begin at 7000 or 7001.
-PORTS = (*range(13000, 17000), *range(17100, 20000))
+# The gap is for the bus ports of local clusters, whose client ports are usually between 7000 and 7199.
+PORTS = (*range(13000, 17000), *range(17200, 20000))
 
 
 def claim(port: int, claims: ExitStack) -> bool:

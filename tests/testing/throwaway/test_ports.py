@@ -52,8 +52,8 @@ def test_no_bus_port_is_a_client_port_or_that_of_an_outgoing_connection():
     assert PORTS[-1] + 10000 < 32768
 
 
-def test_the_bus_ports_of_a_local_cluster_at_7000_stay_free():
-    assert not set(PORTS) & {port + 10000 for port in range(7000, 7100)}
+def test_the_bus_ports_of_local_clusters_stay_free():
+    assert not set(PORTS) & {port + 10000 for port in range(7000, 7200)}
 
 
 @pytest.mark.server
