@@ -101,7 +101,8 @@ class BadNetwork(Proxy):
             for pipe in self._cut_pipes:
                 if not pipe.server.is_closing():
                     pipe.server.write(pipe.held)
-                    pipe.server.write_eof()
+                    with suppress(OSError):  # the server may just have closed its end, as after CLIENT KILL
+                        pipe.server.write_eof()
                 if not pipe.is_dropped:
                     _reset(pipe.client)
             self._cut_pipes.clear()
