@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from clusterboot.cli.connect import set_hint_file
+from clusterboot.core.plan.crowding import with_crowding_warnings
 from clusterboot.core.plan.placement import place_nodes
 from clusterboot.core.plan.steps import plan_steps
 from clusterboot.core.results import ValidateResult
@@ -16,7 +17,7 @@ def plan_fresh(file: Path, strategy: Strategy | None = None) -> ValidateResult:
     """Read a topology file and plan it for fresh nodes."""
     set_hint_file(file)
     topology = read(file).with_strategy(strategy)
-    placement = place_nodes(topology)
+    placement = with_crowding_warnings(topology, place_nodes(topology))
     warnings = (*topology.warnings, *placement.warnings, *security_warnings(topology, file))
     plan = plan_steps(topology, placement)
     return ValidateResult(topology, placement, plan, warnings)

@@ -36,6 +36,7 @@ from clusterboot.core.observe.client_access import access_warnings
 from clusterboot.core.observe.closer_look import RECHECK_SECONDS, examine_closely, find_urgent_problems
 from clusterboot.core.observe.investigate import find_reasons
 from clusterboot.core.observe.look import Look, awaits_nodes, end_of_waiting, look_at
+from clusterboot.core.observe.machines import seen_machines
 from clusterboot.core.observe.members import find_members
 from clusterboot.core.observe.response_times import time_nodes
 from clusterboot.core.observe.setups import setup_warnings
@@ -51,6 +52,7 @@ from clusterboot.core.safety.preflight import away_node_ids
 from clusterboot.errors import ClusterbootError, Exit, Kind, NodeFailed, Problem, Urgency
 from clusterboot.events import Note, Phase, Reporter
 from clusterboot.topology import Topology
+from clusterboot.topology.machines import with_machines
 from clusterboot.wire.ask import Asker, now
 
 # The time between two looks with `wait`.
@@ -154,7 +156,8 @@ async def _result_of_look(
     """Return the result of a look after all follow-up queries, and the views of all members."""
     members, views = await find_members(fleet, topology, look.views, until=until)
     away_ids = away_node_ids(topology, look.views, look.away, fleet.ip)
-    topology = members.topology  # from here on, the topology includes the retiring members
+    machines = seen_machines(fleet, members.topology, views, away_ids)
+    topology = with_machines(members.topology, machines)  # from here on, it includes the retiring members
     views = with_marks(views, recorded)
     # Every node that is away has an entry: True if it is silent or not listening, False for any other cause.
     unresponsive_by_id: dict[str, bool] = {}

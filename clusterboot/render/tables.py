@@ -308,7 +308,7 @@ def add_distribution(page: Page, topology: Topology, target: Placement) -> None:
         location_by_name = {node.name: node.zone or "no zone" for node in topology.nodes}
     else:
         kind = "host"
-        location_by_name = {node.name: node.host for node in topology.nodes}
+        location_by_name = {node.name: node.machine for node in topology.nodes}
     roles_by_location = group_pairs(
         (location, target.places[name].role) for name, location in location_by_name.items()
     )

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, TextIO
 from clusterboot.base.option_names import OptionNames, rename_options
 from clusterboot.base.slots import ALL_SLOTS
 from clusterboot.base.wording import MEGABYTE, count_of, join_words, milliseconds
-from clusterboot.errors import Kind, Problem
+from clusterboot.errors import Kind, Lasting, Problem
 
 if TYPE_CHECKING:
     from clusterboot.core.diagnosis.verdict import NodeHealth
@@ -302,7 +302,8 @@ def slow_node_warnings(warnings: Iterable[Problem]) -> list[Problem]:
 
 def routine_warnings(warnings: Sequence[Problem]) -> list[Problem]:
     """Return the warnings to summarize. Failovers that have put the majority at risk do need action."""
-    if any(warning.code == "majority-at-risk" for warning in warnings):
+    at_risk = (warning for warning in warnings if warning.code == "majority-at-risk")
+    if any(warning.lasting is not Lasting.BY_DESIGN for warning in at_risk):
         return []
     return [warning for warning in warnings if is_routine(warning)]
 

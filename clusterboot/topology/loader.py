@@ -9,6 +9,7 @@ from clusterboot.topology.document import decode, read_yaml
 from clusterboot.topology.excerpts import Span
 from clusterboot.topology.file_problems import Problems
 from clusterboot.topology.keys import NodeDraft
+from clusterboot.topology.machines import with_machines_from_file
 from clusterboot.topology.model import Auth, Node, RetireEntry, Topology
 from clusterboot.topology.node_list import check_addresses, expand, expand_retired
 from clusterboot.topology.reader import read_values
@@ -76,12 +77,13 @@ def _load(text: str, directory: Path, problems: Problems) -> Topology:
     default_auth = given.get("auth")
     nodes = tuple(_build_node(draft, default_auth) for draft in drafts)
     retire = tuple(_build_retire_entry(draft, default_auth) for draft in retiring)
-    return topology._replace(nodes=nodes, hub=hub, retire=retire, warnings=problems.warnings)
+    topology = topology._replace(nodes=nodes, hub=hub, retire=retire, warnings=problems.warnings)
+    return with_machines_from_file(topology)
 
 
 def _build_node(draft: NodeDraft, default_auth: Auth | None) -> Node:
     """Return the node with its own auth, or with the top-level auth if it has none."""
-    fields = {field: getattr(draft, field) for field in Node._fields}
+    fields = {field: getattr(draft, field) for field in Node._fields if field != "real_host"}
     fields["auth"] = draft.auth or default_auth
     return Node(**fields)
 

@@ -84,6 +84,8 @@ class Node(NamedTuple):
 
     Nodes with the same `shard` stay together, and any of them may be the primary. Each of them has the
     `slots` and the `weight` of the whole shard.
+
+    `real_host` is not in the file. `machines` sets it if `host` hides the machine that the node is on.
     """
 
     name: str
@@ -98,6 +100,12 @@ class Node(NamedTuple):
     announce: Announce | None = None
     auth: Auth | None = None
     shard: str | None = None
+    real_host: str | None = None
+
+    @property
+    def machine(self) -> str:
+        """The host that it fails with. Use this to compare nodes, and `host` to connect."""
+        return self.real_host or self.host
 
     @property
     def address(self) -> str:

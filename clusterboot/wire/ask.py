@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from math import inf
 from typing import Any, NamedTuple, Protocol, TypeVar
@@ -95,6 +95,9 @@ class Asker(Protocol):
 
     def ip(self, name: str) -> str:
         """Return the numeric address at which the node answered."""
+
+    def addresses(self, name: str) -> Sequence[str]:
+        """Return all numeric addresses of the node's host from the last lookup that worked, if any."""
 
     def timeout_problem(self, name: str, seconds: float) -> Problem:
         """Return the problem for a node whose queries the caller has canceled after `seconds`."""

@@ -64,6 +64,7 @@ class _Link:
         self.connection: Connection | None = None
         self.attempt: Connection | None = None  # the last attempt to connect, even if it was dropped
         self.ip = ""  # a numeric address or a Unix socket's path; empty until the first attempt to connect
+        self.addresses: Sequence[str] = ()  # see `Fleet.addresses`
         self.password = ""  # empty if the node has no password
         self.answered = False  # whether the node has ever replied
         self.asked_at = 0.0  # the loop time of the last request
@@ -84,6 +85,7 @@ class _Link:
         """Return another link to the same server."""
         link = _Link(self.node)
         link.ip = self.ip
+        link.addresses = self.addresses
         link.answered = self.answered
         link.fastest_reply = self.fastest_reply
         return link
@@ -199,6 +201,10 @@ class Fleet:
         attempt, it is "".
         """
         return self._links[name].ip
+
+    def addresses(self, name: str) -> Sequence[str]:
+        """Return all numeric addresses of the node's host from the last lookup that worked, if any."""
+        return self._links[name].addresses
 
     def timeout_problem(self, name: str, seconds: float) -> Problem:
         """Return the problem for a node whose queries the caller has canceled after `seconds`."""
@@ -483,6 +489,7 @@ class Fleet:
             log_words = self._connect_log_words(node, username=username, password=password)
             recorder.on_connect(*log_words)
         addresses = await self._addresses_of(link)
+        link.addresses = addresses
         total_seconds = self._cap_timeout(CONNECT_SECONDS, link)
         if link.answered:
             last_used = [ip for ip in addresses if ip == link.ip]

@@ -100,6 +100,10 @@ class ScriptedFleet:
         """Return the address of a node."""
         return self.nodes[name].ip
 
+    def addresses(self, name: str) -> list[str]:
+        """Return the only address of a node's host."""
+        return [self.ip(name)]
+
     def timeout_problem(self, name: str, seconds: float) -> Problem:
         """Return the problem for a node that is too slow. Connecting takes no time here."""
         return slow_reply_problem(name)

@@ -101,6 +101,7 @@ def init(
 ) -> Exit:
     """Write a topology file, from scratch or from a live cluster."""
     from clusterboot.cli.node_arguments import load_generated
+    from clusterboot.core.plan.crowding import with_crowding_warnings
     from clusterboot.core.plan.placement import place_nodes
     from clusterboot.core.results import InitResult
     from clusterboot.disk import topology_file
@@ -140,7 +141,7 @@ def init(
             named_nodes, option_label, local_count=local_count, replicas=replicas, security=security
         )
         topology = load_generated(text, file_label, option=option_label)
-        placement = place_nodes(topology)
+        placement = with_crowding_warnings(topology, place_nodes(topology))
         warnings = (*placement.warnings, *topology.warnings)
         if password_env is not None:
             warnings += _missing_password_warnings(topology)

@@ -24,6 +24,7 @@ from clusterboot.core.plan.distance import closeness
 from clusterboot.core.plan.shares import plan_moves
 from clusterboot.errors import Kind, Problem, warning
 from clusterboot.topology import Announce, Auth, Node, RetireEntry, Topology
+from clusterboot.topology.machines import find_machines, with_machines
 from clusterboot.topology.model import Secret
 from clusterboot.topology.writer import edit_for_a_share
 
@@ -52,7 +53,7 @@ def describe_cluster(
     owned = {primary: members[primary].slots for primary in shards}
     declared_slots = _slots_to_declare(owned, exact=exact_slots)
     sizes = [len(ids) for ids in shards.values()]
-    crowded = _crowded_shards(shards, nodes)
+    crowded = _crowded_shards(shards, _on_machines(nodes, members, answers))
     # A rebalance may give an extra replica to a crowded shard, even if that shard has a name.
     max_unnamed_size = min(sizes) if crowded else _max_unnamed_size(sizes)
     listed: list[Node] = []
@@ -120,6 +121,15 @@ def _needs_name(shard: Sequence[Node], max_unnamed_size: int) -> bool:
     has_slots = shard[0].slots is not None  # without a name, they would pin the primary
     has_extra_replicas = len(shard) > max_unnamed_size
     return has_slots or has_extra_replicas
+
+
+def _on_machines(nodes: Mapping[str, Node], members: Mapping[str, Peer], answers: Answers) -> dict[str, Node]:
+    """Return the nodes on the machines that a run with the new topology will find."""
+    topology = Topology(tuple(nodes.values()))
+    peer_hosts = {node.name: members[id_].ip for id_, node in nodes.items()}
+    addresses = {dialed.host: [view.ip] for dialed, view in answers.values()}
+    located = with_machines(topology, find_machines(topology, peer_hosts, addresses))
+    return dict(zip(nodes, located.nodes, strict=True))
 
 
 def _crowded_shards(shards: Mapping[str, Sequence[str]], nodes: Mapping[str, Node]) -> set[str]:

@@ -18,6 +18,7 @@ from clusterboot.core.goal.primaries import more_primaries_hint, primaries_value
 from clusterboot.core.goal.situation import Situation, rebalanced_target
 from clusterboot.core.goal.stages import final_owners, slots_owned_and_wanted
 from clusterboot.core.nodes.versions import RdbFormats, failover_warnings, rdb_readable
+from clusterboot.core.plan.crowding import crowding_message, crowding_warnings
 from clusterboot.core.plan.placement import (
     Placement,
     Places,
@@ -26,12 +27,13 @@ from clusterboot.core.plan.placement import (
     few_primaries_warnings,
     place_nodes,
 )
-from clusterboot.core.plan.primary_spread import Domains, crowded_domain
+from clusterboot.core.plan.primary_spread import MIN_PRIMARIES, Domains, crowded_domain
 from clusterboot.core.plan.shared_domains import failure_domains
 from clusterboot.core.plan.shares import SlotsOrWeights, plan_moves, slot_shares
 from clusterboot.core.plan.steps import MoveSlots
 from clusterboot.errors import Kind, Problem, Remedy, warning
 from clusterboot.topology import Node, Topology
+from clusterboot.topology.machines import with_machines_from_file
 
 _DEMOTE_HINT = f"run '{REBALANCE}' to turn the extra primaries into replicas"
 
@@ -77,6 +79,9 @@ def _roles_differ(situation: Situation) -> Iterator[Problem]:
         # The nodes run mixed versions, but the cluster may have been formed before they did. So also try the
         # layout that ignores versions, and use the layout that causes fewer warnings.
         layouts.append(place_nodes(topology))
+    from_file = with_machines_from_file(topology)
+    if from_file != topology:  # the script of `plan` knows only the machines that the file shows
+        layouts.append(place_nodes(from_file))
     # The roles in a new cluster say nothing about a cluster that was formed in another way. Nor do they
     # matter if the topology says that any node of a shard may be its primary.
     is_formed_from_file = any(_has_fresh_shards(situation.staying, fresh) for fresh in layouts)
@@ -95,7 +100,7 @@ def _majority_at_risk(situation: Situation) -> Iterator[Problem]:
     """
     places = situation.after_run.places
     owners = [name for name, place in places.items() if place.slots]
-    if situation.mid_failover or len(owners) < 3:
+    if situation.mid_failover or len(owners) < MIN_PRIMARIES:
         return
     for domains in failure_domains(situation.topology):
         crowded = crowded_domain(owners, domains)
@@ -105,14 +110,22 @@ def _majority_at_risk(situation: Situation) -> Iterator[Problem]:
             continue
         successors, remedy = _way_to_spread(situation, owners, domains)
         if successors:
-            count = sum(1 for name in owners if domains.get(name) == crowded)
-            message = (
-                f"{count} of {len(owners)} primaries are {crowded}. If they fail together, the "
-                "remaining primaries have no majority, so no replica can take over."
-            )
+            message = crowding_message(owners, domains, crowded)
             first = successors[0]
             yield warning("majority-at-risk", message, first, peer=places[first].primary, **remedy)
             return
+
+
+def _crowded_by_design(situation: Situation) -> Iterator[Problem]:
+    if situation.mid_failover:
+        return
+    topology = situation.as_written
+    placement = situation.after_run
+    owners = [name for name, place in placement.places.items() if place.slots]
+    if situation.rebalance:
+        topology = topology.without_leaving
+        owners = final_owners(situation.topology, situation.current, situation.final)
+    yield from crowding_warnings(topology, owners, placement.primary_of)
 
 
 def _way_to_spread(
@@ -223,8 +236,7 @@ def _demotion_hint(situation: Situation) -> str | None:
     owners = [name for name, place in situation.after_run.places.items() if place.slots]
     replica_counts = Counter(situation.after_run.primary_of.values())
     all_lack_replicas = all(replica_counts[name] < topology.replicas for name in owners)
-    # A failover needs three primaries.
-    if topology.primaries or not all_lack_replicas or not 3 <= wanted < len(owners):
+    if topology.primaries or not all_lack_replicas or not MIN_PRIMARIES <= wanted < len(owners):
         return None
     setting = f"primaries: {primaries_value(topology, wanted)}"
     return f"set '{setting}' in the topology, and {_DEMOTE_HINT}"
@@ -267,6 +279,7 @@ _RULES: tuple[Callable[[Situation], Iterator[Problem]], ...] = (
     _weak_placement,
     _roles_differ,
     _majority_at_risk,
+    _crowded_by_design,
     _shards_split,
     _primary_count_differs,
     _fewer_replicas,

@@ -17,6 +17,7 @@ from clusterboot.core.nodes.masterauth import primary_by_replica
 from clusterboot.core.nodes.versions import failover_warnings, mixed_formats
 from clusterboot.core.nodes.views import View, Views
 from clusterboot.core.plan.contents import SlotUsage
+from clusterboot.core.plan.crowding import with_crowding_warnings
 from clusterboot.core.plan.placement import Placement, place_nodes
 from clusterboot.core.plan.steps import Plan, Step, plan_steps
 from clusterboot.core.safety import preflight, rescue
@@ -143,7 +144,7 @@ def examine(
 
 def _adopt_fresh_nodes(topology: Topology, views: Views) -> Adoption:
     """Return the target for fresh nodes. They are empty and know no other node, so nothing has to be kept."""
-    target = place_nodes(topology, formats=mixed_formats(views))
+    target = with_crowding_warnings(topology, place_nodes(topology, formats=mixed_formats(views)))
     warnings = (*target.warnings, *failover_warnings(target.primary_of, views))
     return Adoption(target._replace(warnings=warnings))
 

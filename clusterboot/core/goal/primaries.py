@@ -24,9 +24,6 @@ from clusterboot.core.plan.placement import (
 from clusterboot.core.plan.spread import pick_evenly
 from clusterboot.topology import Node, Topology
 
-# With fewer primaries than this, the survivors are not a majority when one primary fails.
-MIN_PRIMARIES = 3
-
 
 def additional_primaries(topology: Topology, current: Places, shards: int) -> list[str]:
     """Return the replicas that the topology lists as primaries and that can each start a new shard.
@@ -195,11 +192,11 @@ def _pick_spares(
     removed from `spare` and subtracted from `replica_counts`.
     """
     zones = Counter(node.zone for node in taken)
-    hosts = Counter((node.zone, node.host) for node in taken)
+    hosts = Counter((node.zone, node.machine) for node in taken)
 
     def rank(node: Node) -> tuple[int, int, int]:
         primary = current[node.name].primary
-        return zones[node.zone], hosts[node.zone, node.host], -replica_counts[primary]
+        return zones[node.zone], hosts[node.zone, node.machine], -replica_counts[primary]
 
     for _ in range(min(count, len(spare))):
         ranks = {node.name: rank(node) for node in spare}
@@ -207,10 +204,10 @@ def _pick_spares(
         best = [node for node in spare if ranks[node.name] == lowest]
         # On a tie, pick from the host with the fewest candidates. That host may have no candidate left for a
         # later pick.
-        candidates_per_host = Counter((node.zone, node.host) for node in best)
-        picked = min(best, key=lambda node: candidates_per_host[node.zone, node.host])
+        candidates_per_host = Counter((node.zone, node.machine) for node in best)
+        picked = min(best, key=lambda node: candidates_per_host[node.zone, node.machine])
         spare.remove(picked)
         zones[picked.zone] += 1
-        hosts[picked.zone, picked.host] += 1
+        hosts[picked.zone, picked.machine] += 1
         replica_counts[current[picked.name].primary] -= 1
         yield picked.name

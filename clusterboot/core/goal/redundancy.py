@@ -15,11 +15,11 @@ from clusterboot.base.command_lines import REBALANCE
 from clusterboot.base.slots import allot_slots, union
 from clusterboot.base.wording import count_of, inflect, join_few
 from clusterboot.core.goal.forecast import fixed_places
-from clusterboot.core.goal.primaries import MIN_PRIMARIES, primaries_value
+from clusterboot.core.goal.primaries import primaries_value
 from clusterboot.core.goal.shard_roles import with_live_shard_roles
 from clusterboot.core.goal.stages import FRESH, final_target, slots_owned_and_wanted
 from clusterboot.core.plan.placement import Place, Places
-from clusterboot.core.plan.primary_spread import may_fail
+from clusterboot.core.plan.primary_spread import MIN_PRIMARIES, may_fail
 from clusterboot.core.plan.shared_domains import host_by_node
 from clusterboot.core.results import Forecast
 from clusterboot.errors import Kind, Problem, warning

@@ -14,7 +14,6 @@ from clusterboot.base.command_lines import REBALANCE, TAKEOVER, call_line, confi
 from clusterboot.base.slots import NO_SLOTS, Slots
 from clusterboot.base.wording import count_of, join_few, join_words, with_verb
 from clusterboot.core.goal.primaries import (
-    MIN_PRIMARIES,
     more_primaries_hint,
     primaries_key_text,
     primaries_value,
@@ -25,6 +24,7 @@ from clusterboot.core.plan.contents import no_stats_refusal, stats_on_value
 from clusterboot.core.plan.named_shards import with_fresh_shard_roles
 from clusterboot.core.plan.open_slots import open_slots
 from clusterboot.core.plan.placement import declared_primaries
+from clusterboot.core.plan.primary_spread import MIN_PRIMARIES
 from clusterboot.core.plan.steps import connected_groups
 from clusterboot.core.safety.fence import fenced_problem, is_fenced
 from clusterboot.core.safety.separate_clusters import join_refusals, outranked_owner_refusals

@@ -10,6 +10,7 @@ from clusterboot.core.nodes.views import Views
 from clusterboot.core.observe.look import look_at
 from clusterboot.core.safety.leaving import Leaving, find_leaving, retiring_nodes
 from clusterboot.topology import Topology
+from clusterboot.topology.machines import Machines, with_machines
 from clusterboot.wire.ask import Asker
 
 
@@ -24,6 +25,11 @@ class Members(NamedTuple):
     topology: Topology
     leaving: Leaving = Leaving()
     away: frozenset[str] = frozenset()
+
+    def on_machines(self, machines: Machines) -> Members:
+        """Return the members on these machines. `find_members` keeps those of `listed`."""
+        listed = with_machines(self.listed, machines)
+        return self._replace(listed=listed, topology=with_machines(self.topology, machines))
 
 
 async def find_members(

@@ -25,8 +25,8 @@ def domains_of(node: Node | None) -> tuple[Domain, ...]:
     if node is None:
         return ()
     if node.zone is None:
-        return (("host", node.host),)
-    return ("zone", node.zone), ("host", node.host)
+        return (("host", node.machine),)
+    return ("zone", node.zone), ("host", node.machine)
 
 
 def common_domains(nodes: Iterable[Node]) -> set[Domain]:
@@ -40,7 +40,7 @@ def closeness(node: Node, other: Node | None) -> int:
         return 0
     same_zone = node.zone is not None and node.zone == other.zone
     points = _SAME_ZONE if same_zone else 0
-    if node.host == other.host:
+    if node.machine == other.machine:
         points += _SAME_HOST
     return points
 
@@ -100,7 +100,7 @@ class Shard:
     def closeness(self, node: Node) -> int:
         """Return the sum of a node's `closeness` to all nodes of the shard."""
         in_zone = self.counts.get(("zone", node.zone), 0)
-        on_host = self.counts.get(("host", node.host), 0)
+        on_host = self.counts.get(("host", node.machine), 0)
         return in_zone * _SAME_ZONE + on_host * _SAME_HOST
 
     def cost(self, replica: Node | None, in_place_of: Node | None) -> Cost:

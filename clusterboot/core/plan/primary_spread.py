@@ -13,6 +13,9 @@ from typing import NamedTuple
 from clusterboot.core.nodes.views import group_pairs
 from clusterboot.topology import Node
 
+# With fewer primaries than this, the survivors are not a majority when one primary fails.
+MIN_PRIMARIES = 3
+
 # The node that will serve each shard. A shard is named after its current primary.
 Choice = Mapping[str, Node]
 # The nodes that may serve each shard, the preferred one first. A shard that is missing keeps its primary.
@@ -27,7 +30,7 @@ class _Site(NamedTuple):
 
 
 def _site_of(node: Node) -> _Site:
-    return _Site(zone=node.zone or node.host, host=node.host)  # a host without a zone fails alone
+    return _Site(zone=node.zone or node.machine, host=node.machine)  # a host without a zone fails alone
 
 
 def _whole_zone_of(node: Node) -> _Site:

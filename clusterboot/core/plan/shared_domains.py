@@ -38,13 +38,8 @@ def shared_domain_warnings(
 
 def two_domain_warnings(topology: Topology, primary_count: int) -> Iterator[Problem]:
     """Yield a warning if the nodes are in exactly two zones or, within one zone, on exactly two hosts."""
-    by_zone, by_host = failure_domains(topology)
-    sites = {by_zone.get(name) for name in topology.names}
-    domain = "zone"
-    # Hosts count only within one zone. An address that occurs in several zones is that of a NAT.
-    if len(sites) == 1 or by_zone == by_host:
-        sites = {by_host.get(name) for name in topology.names}
-        domain = "host"
+    domain, site_by_node = widest_domains(topology)
+    sites = {site_by_node.get(name) for name in topology.names}
     known_sites = sorted(filter(None, sites))  # a node on loopback has no known host
     if len(sites) != 2 or len(known_sites) != 2:
         return
@@ -102,20 +97,17 @@ def rebalance_hint(
 
 
 def host_by_node(topology: Topology) -> dict[str, str]:
-    """Return the host of each node, by name. Nodes on a loopback address are left out.
+    """Return each node's `machine`, by name, except where it is too uncertain for a warning.
 
-    If all nodes have the same address, it may be that of a NAT in front of several hosts. A node's host is
-    then the address that it announces. A node with a zone is left out, because its zone says more.
+    A loopback address may be a test cluster or a tunnel. An address that all nodes have may be a NAT in front
+    of several machines, so a node's zone says more.
     """
-    hosts = {node.name: node.host for node in topology.nodes}
-    has_one_address = len(set(hosts.values())) == 1
+    has_one_address = len({node.host for node in topology.nodes}) == 1
+    hosts = {}
     for node in topology.nodes:
-        if is_loopback(node.host):
-            del hosts[node.name]
-        elif has_one_address and node.announce:
-            hosts[node.name] = node.announce.host
-        elif has_one_address and node.zone is not None:
-            del hosts[node.name]
+        is_in_zone_behind_nat = has_one_address and node.zone is not None and node.real_host is None
+        if not is_loopback(node.machine) and not is_in_zone_behind_nat:
+            hosts[node.name] = node.machine
     return hosts
 
 
@@ -127,6 +119,18 @@ def failure_domains(topology: Topology) -> tuple[dict[str, str], dict[str, str]]
     by_host = {name: f"on host {host}" for name, host in host_by_node(topology).items()}
     zones = {node.name: f"in zone {node.zone}" for node in topology.nodes if node.zone is not None}
     return by_host | zones, by_host
+
+
+def widest_domains(topology: Topology) -> tuple[str, dict[str, str]]:
+    """Return "zone" and the first of the `failure_domains` or, within one zone, "host" and the second.
+
+    Hosts count only within one zone, because an address that occurs in several zones is that of a NAT.
+    """
+    by_zone, by_host = failure_domains(topology)
+    is_one_zone = len({by_zone.get(name) for name in topology.names}) == 1
+    if is_one_zone or by_zone == by_host:
+        return "host", by_host
+    return "zone", by_zone
 
 
 def _shared_domain(replica: Node, primary: Node, hosts: Mapping[str, str]) -> str | None:

@@ -37,7 +37,7 @@ def pick_evenly(candidates: Sequence[Node], taken: Iterable[Node], count: int) -
             preceding[domain(node)] += 1
         return sorted(nodes, key=lambda node: rank[node.name])
 
-    by_host = interleave(candidates, lambda node: (node.zone, node.host))
+    by_host = interleave(candidates, lambda node: (node.zone, node.machine))
     return interleave(by_host, lambda node: node.zone)[:count]
 
 
@@ -134,7 +134,7 @@ def _assign_round_robin(replicas: Sequence[Node], shards: Sequence[Shard], fit: 
     # next replica at the end.
     stack_by_domain: dict[tuple[str | None, str, RdbFormat], list[Node]] = {}
     for node in reversed(replicas):
-        domain = (node.zone, node.host, fit.formats.get(node.name))
+        domain = (node.zone, node.machine, fit.formats.get(node.name))
         stack_by_domain.setdefault(domain, []).append(node)
     stacks = list(stack_by_domain.values())
     order = {node.name: index for index, node in enumerate(replicas)}

@@ -18,6 +18,7 @@ from clusterboot.core.nodes.views import Views
 from clusterboot.core.observe.clone_search import find_clones
 from clusterboot.core.observe.closer_look import RECHECK_SECONDS, examine_closely, find_urgent_problems
 from clusterboot.core.observe.look import Look, end_of_waiting, look_at, waiting_note
+from clusterboot.core.observe.machines import seen_machines
 from clusterboot.core.observe.members import find_members
 from clusterboot.core.observe.one_family import reach_by_one_family
 from clusterboot.core.safety import preflight, rescue
@@ -98,11 +99,14 @@ async def _examine_all(run: Run, wait: float) -> Goal:
     until = run.deadline.end + _OVERTIME_SECONDS  # a node's progress in loading may have moved the deadline
     fleet = run.fleet
     recorded = run.request.recorded_settings
-    views = await reach_by_one_family(fleet, run.members.listed, look.views)
+    as_written = run.members.listed
+    views = await reach_by_one_family(fleet, as_written, look.views)
     # Resolve after the look, because in a container network a hostname resolves only once its node runs.
-    listed = await _resolve_hosts(run, run.members.listed, views)
+    listed = await _resolve_hosts(run, as_written, views)
     members, views = await find_members(fleet, listed, views, gone=run.rebalance.gone, until=until)
-    run.members = members
+    # Later looks keep these machines, so that the target does not change halfway.
+    machines = seen_machines(fleet, members.leaving.extend(as_written), views, away_ids={})
+    run.members = members.on_machines(machines)
     run.record_look(with_marks(views, recorded), away={})
     if run.views.fresh:
         return goal_for(run, run.views)

@@ -13,6 +13,7 @@ from clusterboot.core.control.persistence import read_persistence
 from clusterboot.core.nodes.views import View, Views
 from clusterboot.core.nodes.waiting_replicas import kept_running
 from clusterboot.core.observe.look import look_at
+from clusterboot.core.observe.machines import seen_machines
 from clusterboot.errors import NodeFailed, Refused
 from clusterboot.resize.rebalance.role_changes import wait_for_resync
 from clusterboot.resize.roll.new_ids import Rejoin, may_persist, missing_disk_problem, unfinished_rejoin
@@ -20,6 +21,7 @@ from clusterboot.resize.roll.rejoin import take_back
 from clusterboot.resize.roll.request import RollRequest
 from clusterboot.resize.roll.restart_order import started_since
 from clusterboot.resize.roll.up_runs import current_views, holding_lock, run_up
+from clusterboot.topology.machines import with_machines
 from clusterboot.wire.ask import poll_while
 
 # Max seconds for the other nodes to notice that a new server has an old ID's address.
@@ -72,7 +74,8 @@ async def _find_rejoin(request: RollRequest, restarted: Collection[str]) -> Rejo
     async def is_unclear() -> bool:
         nonlocal rejoin
         views = await current_views(request)
-        rejoin = unfinished_rejoin(request.topology, views, restarted)
+        machines = seen_machines(request.fleet, request.topology, views, away_ids={})
+        rejoin = unfinished_rejoin(with_machines(request.topology, machines), views, restarted)
         return rejoin is None and bool(views.outside_lines)
 
     await poll_while(is_unclear, _NOTICE_SECONDS)

@@ -54,6 +54,7 @@ from clusterboot.resize.roll.restart_order import (
 from clusterboot.resize.roll.resume import finish_last_restart
 from clusterboot.resize.roll.switching_back import SwitchingBack
 from clusterboot.resize.roll.up_runs import current_views, holding_lock, run_up, wait_until_ready
+from clusterboot.topology.machines import with_machines
 from clusterboot.wire.ask import now
 
 
@@ -122,7 +123,8 @@ class _Run:
         self._update(up_result)
         # Remember which nodes are barred from elections, because a restart drops a bar set at runtime.
         topology = request.topology._replace(barred=up_result.topology.barred)
-        self.request = replace(request, topology=topology)
+        machines = {node.name: node.machine for node in up_result.topology.nodes}
+        self.request = replace(request, topology=with_machines(topology, machines))
         views = await current_views(request)
         self._finished = restart_order.restarted_nodes(
             views, since=request.since, now=request.time(), named=request.nodes

@@ -209,6 +209,15 @@ def test_a_backup_describes_even_slots_exactly():
     ]
 
 
+def test_a_shard_on_one_machine_keeps_its_nodes_although_one_was_reached_by_name():
+    servers = shards_of(1, 1, 1)
+    primary, replica = servers[:2]
+    replica.ip = primary.ip
+    replies = dict(answers(cluster(*servers)))
+    replies[primary.id] = (Endpoint("first.test", primary.port), replies[primary.id][1])
+    assert [node.shard for node in describe_cluster(replies).nodes] == ["s1", "s1", None, None, None, None]
+
+
 @pytest.mark.parametrize(("last_bytes", "warns"), [("123123", False), ("111111", True)])
 def test_hosts_behind_one_address_are_told_apart(last_bytes, warns):
     servers = shards_of(1, 1, 1)

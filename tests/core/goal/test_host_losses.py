@@ -9,6 +9,7 @@ from itertools import count, product
 
 import pytest
 
+from clusterboot.core.diagnosis.health import faults_for_monitors
 from clusterboot.core.goal.examine import examine
 from clusterboot.core.goal.forecast import forecast_run
 from clusterboot.core.plan.steps import Failover
@@ -99,7 +100,7 @@ class Life:
     def warnings(self):
         adopted, _ = assess(self.world, self.topology(), rebalance=False)
         assert adopted.stages == ()
-        return codes_of(adopted.target.warnings)
+        return codes_of(faults_for_monitors(adopted.target.warnings))
 
     def fail_over(self, primaries):
         shards = self.shards()

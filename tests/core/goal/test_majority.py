@@ -12,7 +12,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from clusterboot.base.slots import ALL_SLOTS, split_by_weight
-from clusterboot.core.diagnosis.health import faults_among
+from clusterboot.core.diagnosis.health import faults_among, faults_for_monitors
 from clusterboot.core.plan.primary_spread import fewest_failovers
 from clusterboot.core.plan.steps import Failover, Plan, Replicate
 from clusterboot.render.words import routine_summary
@@ -50,8 +50,9 @@ def outcome(world, top):
     """Return the start of the warning before the run, and the run's failovers, such as "b>a"."""
     plain, missing = assess(world, top, rebalance=False)
     assert (plain.stages, missing) == ((), ())
-    messages = [problem.message for problem in plain.target.warnings if problem.code == "majority-at-risk"]
-    assert "majority-at-risk" not in codes_of(assess(world, top)[0].target.warnings)
+    faults = faults_for_monitors(plain.target.warnings)
+    messages = [problem.message for problem in faults if problem.code == "majority-at-risk"]
+    assert "majority-at-risk" not in codes_of(faults_for_monitors(assess(world, top)[0].target.warnings))
     failovers = [f"{step.node}>{step.peer}" for step in live(world, top) if isinstance(step, Failover)]
     assert live(world, top) == []
     return "".join(messages).partition(". ")[0], " ".join(failovers)

@@ -9,6 +9,7 @@ import pytest
 from clusterboot.core.plan.placement import place_nodes
 from clusterboot.core.plan.shared_domains import shared_domain_warnings
 from clusterboot.topology import Announce
+from clusterboot.topology.machines import with_machines_from_file
 from tests.models.world import node, topology
 
 
@@ -17,7 +18,7 @@ def test_nodes_behind_one_address_are_on_the_hosts_that_they_announce(announced,
     nodes = [
         node(name, announce=Announce(f"10.1.0.{host}")) for name, host in zip("ab", announced, strict=True)
     ]
-    warnings = shared_domain_warnings(topology(*nodes), {"b": "a"}, formats={})
+    warnings = shared_domain_warnings(with_machines_from_file(topology(*nodes)), {"b": "a"}, formats={})
     assert [warning.code for warning in warnings.values()] == codes
 
 
