@@ -48,6 +48,9 @@ def test_servers_with_a_name_each_are_spread_over_their_machines():
         assert run("up", file, "-o", "json").json()["warnings"] == []
         assert_spread(hosts)
         assert run("status", file, "-o", "json").json()["warnings"] == []
+        # The successor is on the machine of another primary, so a roll switches back.
+        roll = run("roll", file, "--node", nodes[0], "--dry-run", "-o", "json", "--", "true").json()
+        assert [step["kind"] for step in roll["steps"]] == ["failover", "restart", "failover"]
 
 
 def test_servers_behind_tunnels_are_spread_over_the_machines_that_they_announce():
