@@ -54,6 +54,10 @@ def nodes_for_head_start(topology: Topology, binary: Binary, settings: Iterable[
         return set()
     if not binary.version or binary.is_redis_before(6, 2):
         return set()
+    # Redis 7.2.0 and 7.2.1 crash in the reset, because they assert that the imaginary owner of the slots has
+    # a shard (clusterDelSlot). So do the previews of 7.2, whose versions begin with 7.1.
+    if binary.is_redis_before(7, 2, 2) and not binary.is_redis_before(7, 1):
+        return set()
     if is_untested(view_of_version(binary.kind, binary.version)):
         return set()
     # With --set, a name may contain a space. The server reads its first word.

@@ -216,6 +216,11 @@ def test_only_nodes_that_get_slots_have_a_head_start():
     assert nodes_for_head_start(new_topology(2, 2), TESTED, ()) == {0, 1}
 
 
+@pytest.mark.parametrize(("kind", "version"), [("Redis", "7.0.15"), ("Redis", "7.2.2"), ("Valkey", "7.2.5")])
+def test_the_versions_next_to_those_that_crash_have_a_head_start(kind, version):
+    assert nodes_for_head_start(new_topology(1, 0), Binary("server", kind, version), ()) == {0}
+
+
 @pytest.mark.parametrize(
     ("text", "server", "settings"),
     [
@@ -223,6 +228,9 @@ def test_only_nodes_that_get_slots_have_a_head_start():
         (NODES + "plan: {boost: false}\n", TESTED, ()),
         (NODES, Binary("fork"), ()),
         (NODES, Binary("server", "Redis", "6.0.16"), ()),
+        (NODES, Binary("server", "Redis", "7.1.240"), ()),
+        (NODES, Binary("server", "Redis", "7.2.0"), ()),
+        (NODES, Binary("server", "Redis", "7.2.1"), ()),
         (NODES, Binary("server", "Redis", "99.0.0"), ()),
         (NODES, Binary("server", "Valkey", "99.0.0"), ()),
         (NODES, TESTED, [("rename-command", "CONFIG x")]),
