@@ -43,6 +43,11 @@ class Binary(NamedTuple):
         return own_version < version
 
     @property
+    def is_at_least_6_2(self) -> bool:
+        """Whether it has the features of Redis 6.2. A server without a version may be an older fork."""
+        return self.kind != "" and not self.is_redis_before(6, 2)
+
+    @property
     def optional_settings(self) -> frozenset[str]:
         """The names of the optional settings that this binary supports.
 
@@ -52,10 +57,7 @@ class Binary(NamedTuple):
         names = set()
         if not self.is_redis_before(4):
             names.add("cluster-announce-ip")
-        # Leave this setting out if the server does not report its version, because the server may be a fork
-        # of an older version.
-        reports_version = self.kind != ""
-        if reports_version and not self.is_redis_before(6, 2):
+        if self.is_at_least_6_2:
             names.add("set-proc-title")
         return frozenset(names)
 

@@ -18,7 +18,7 @@ from clusterboot.disk import records
 from clusterboot.disk.records import Record
 from clusterboot.disk.topology_file import STDIN
 from clusterboot.errors import Problem, node_problem, raise_problems
-from clusterboot.local import process, shutdown, spawn_plan, spawned
+from clusterboot.local import ipv6, process, shutdown, spawn_plan, spawned
 from clusterboot.local.binary import Binary, find_server
 from clusterboot.local.certificates import prepare_certificates
 from clusterboot.local.launch import start
@@ -95,10 +95,13 @@ def spawn(
         # Read the record again, because another run may have changed it before we got the lock.
         recorded = _reuse_or_discard_cluster(key) or new_cluster
         root = records.make_servers_directory(key)
+        ipv6_ports = spawn_plan.ipv6_ports(topology)
         servers = []
         for node in silent_nodes:
             password = passwords.get(node.name)
             server = spawn_plan.server_for(topology, node, root, password, optional=binary.optional_settings)
+            if ipv6_ports.isdisjoint(server.ports):
+                server = ipv6.with_ipv6(server, binary)
             servers.append(server)
         plan = _checked_plan(servers, recorded)
         if not plan:  # the silent servers have started to answer by now

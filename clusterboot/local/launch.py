@@ -17,7 +17,7 @@ from clusterboot.base.deadline import Deadline
 from clusterboot.base.option_names import SETTINGS
 from clusterboot.base.wording import os_error_text, truncate_with_note
 from clusterboot.errors import Exit, NodeFailed, OutOfTime, Problem, error_from
-from clusterboot.local import process
+from clusterboot.local import ipv6, process
 from clusterboot.local.binary import Binary
 from clusterboot.local.environment import with_usable_locale
 from clusterboot.local.server import CONFIG, LOG, Server, check_ports, check_supported, is_answering
@@ -46,7 +46,7 @@ _LOW_LEVELS = ("*", "-", ".")  # the levels below warning
 _NOISE = ("WARNING", "***")  # advice on tuning the system, and a heading
 # 6.2: "Could not create server TCP listening socket 127.0.0.1:7001: bind: Address already in use"
 # 7.0 and later: the same text after "Warning:", and also for the bus port
-_PORT_IN_USE = re.compile(r":(\d+): bind: Address already in use")
+_PORT_IN_USE = re.compile(r"(?P<host>\S+):(?P<port>\d+): bind: Address already in use")
 # A server that was built without TLS logs one of these two messages. The wording changed in Redis 7.2.
 _NO_TLS = re.compile(r"Failed finding TLS support|>>> 'tls-(port|ca-cert-file) .*\nBad directive")
 
@@ -62,8 +62,8 @@ def exited_problem(server: Server, status: int, offset: int = 0) -> Problem:
     """
     log = read_log(server, offset)
     if match := _PORT_IN_USE.search(log):
-        taken_port = int(match[1])
-        return server.port_in_use_problem(taken_port)
+        host = server.host if "*" in match["host"] else match["host"]  # * and ::* stand for all addresses
+        return server.port_in_use_problem(host, int(match["port"]))
     if server.tls and _NO_TLS.search(log):
         message = "this server was built without TLS, like the one that clusterboot[embedded] installs."
         hint = "put a server with TLS on PATH: 'apt install redis-server' or 'brew install valkey'. "
@@ -176,6 +176,7 @@ def start(binary: Binary, servers: Sequence[Server], *, timeout: float, record: 
         """Add the servers to `started`, record all processes so far, and only then let the new ones run."""
         for server in batch:
             server.write_config()
+            ipv6.choose_bind(server)
         with process.defer_signals():
             for server in batch:
                 started[server.endpoint] = _launch(binary, server)

@@ -22,7 +22,7 @@ from clusterboot.base.command_lines import UP
 from clusterboot.base.wording import inflect, join_few, os_error_text
 from clusterboot.disk import records
 from clusterboot.errors import ClusterbootError, NodeFailed, Refused
-from clusterboot.local import guardian, launch, process, spawned
+from clusterboot.local import guardian, ipv6, launch, process, spawned
 from clusterboot.local.binary import Binary, find_server
 from clusterboot.local.guardian_client import throwaway_directory
 from clusterboot.local.server import (
@@ -205,6 +205,7 @@ class OwnServer(ABC):
         """Start the stopped server from its directory, as the same node. Poll `is_starting` next."""
         self.discard_old_keys()
         prepare_restart(self.directory)
+        ipv6.choose_bind(self.server)
         with suppress(OSError):
             self._log_offset = (self.directory / LOG).stat().st_size
         self._launch()

@@ -134,17 +134,17 @@ class Server:
                 arguments = value or '""'
                 file.write(f"{name} {arguments}\n")
 
-    def port_in_use_problem(self, port: int) -> Problem:
-        """Return the problem for a client port or bus port that it cannot bind."""
+    def port_in_use_problem(self, host: str, port: int) -> Problem:
+        """Return the problem for a client port or bus port that it cannot bind on one of its addresses."""
         _, bus_port = self.ports
         port_kind = "bus port" if port == bus_port else "port"
-        if is_listening(self.host, port):
-            message = f"its {port_kind} {port} is in use on {self.host}."
+        if is_listening(host, port):
+            message = f"its {port_kind} {port} is in use on {host}."
             hint = "stop the process that is listening on it, or choose another port"
         else:
             # The port is held either by an outgoing connection, or by a socket in TIME-WAIT that was opened
             # without SO_REUSEADDR.
-            message = f"nothing is listening on its {port_kind} {port} on {self.host}, but the system is "
+            message = f"nothing is listening on its {port_kind} {port} on {host}, but the system is "
             message += "still holding the port for a recent or outgoing connection."
             hint = "retry in a minute, or choose another port"
         return self.problem("port-in-use", message, hint=hint)._replace(kind=Kind.PORT_TAKEN)
@@ -241,7 +241,7 @@ def check_ports(servers: Sequence[Server]) -> None:
             if error is None:
                 continue
             if error.errno == errno.EADDRINUSE:
-                problem = server.port_in_use_problem(port)
+                problem = server.port_in_use_problem(server.host, port)
             else:
                 message = f"its {port_kind} {port} cannot be used on {server.host}: {os_error_text(error)}."
                 problem = server.problem("port-unusable", message, hint="choose another host or port")
@@ -253,13 +253,13 @@ def check_ports(servers: Sequence[Server]) -> None:
 def bind_error(host: str, port: int) -> OSError | None:
     """Return why a server cannot have this port now, or None if it can."""
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
-    with socket.socket(family) as probe:
-        # Servers set this too, so that they can use a port that has connections in TIME-WAIT.
-        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        try:
+    try:
+        with socket.socket(family) as probe:  # fails if the kernel has no IPv6
+            # Servers set this too, so that they can use a port that has connections in TIME-WAIT.
+            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             probe.bind((host, port))
-        except OSError as error:
-            return error
+    except OSError as error:
+        return error
     # On macOS, that option also allows a bind next to a listener on all addresses, such as a port that Docker
     # has published. The server would then take away that listener's local clients.
     if not process.IS_LINUX:
@@ -298,7 +298,7 @@ def is_answering(server: Server) -> bool:
     is_error = reply.startswith("-")
     if is_error or is_info_from(server.directory, reply):
         return True
-    raise NodeFailed(server.port_in_use_problem(server.port))
+    raise NodeFailed(server.port_in_use_problem(server.host, server.port))
 
 
 def is_info_from(directory: Path, info: str) -> bool:

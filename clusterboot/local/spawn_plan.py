@@ -9,10 +9,11 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Literal
 
-from clusterboot.base.addresses import BUS_PROTECTED_MODE, Endpoint
+from clusterboot.base.addresses import BUS_OFFSET, BUS_PROTECTED_MODE, Endpoint
 from clusterboot.base.command_lines import DOWN, HEAL, UP
 from clusterboot.base.wording import count_of, inflect, join_few
 from clusterboot.errors import Exit, Problem, UsageError, raise_problems, warning
+from clusterboot.local import ipv6
 from clusterboot.local.binary import Binary, locate
 from clusterboot.local.certificates import spawned_files
 from clusterboot.local.guardian_client import throwaway_directory
@@ -117,6 +118,15 @@ def server_for(
     )
 
 
+def ipv6_ports(topology: Topology) -> set[int]:
+    """Return the client and bus ports of the nodes on ::1. Servers on 127.0.0.1 must leave them free."""
+    ports = set()
+    for node in topology.nodes:
+        if node.host == "::1":
+            ports |= {node.port, node.bus_port or node.port + BUS_OFFSET}
+    return ports
+
+
 def plan_starts(
     servers: Iterable[Server], cluster: SpawnedCluster, running: Container[Endpoint]
 ) -> dict[Server, StartMode]:
@@ -191,7 +201,11 @@ def _differing_settings(
     wanted_server = server_for(topology, node, root, passwords.get(node.name), optional=old_names)
     wanted_lines = _unquoted(wanted_server.configuration)
     differing_lines = set(old_lines).symmetric_difference(wanted_lines)
-    return sorted({name for name, _ in differing_lines})
+    differing_names = {name for name, _ in differing_lines} - {"#"}  # a comment is not a setting
+    # The default is either with or without ::1, depending on which ports were free.
+    if "bind" not in dict(topology.servers.config) and ("bind", ipv6.BOTH_ADDRESSES) in old_lines:
+        differing_names.discard("bind")
+    return sorted(differing_names)
 
 
 def _unquoted(settings: Iterable[Setting]) -> list[Setting]:

@@ -42,6 +42,7 @@ from clusterboot.errors import (
     raise_problems,
     usage_error,
 )
+from clusterboot.local import ipv6
 from clusterboot.local.certificates import Certificates
 from clusterboot.local.cleanup import remove_directory
 from clusterboot.local.guardian_client import GuardianClient
@@ -504,7 +505,7 @@ class ThrowawayCluster:
         if self.security.uses_tls:
             defaults.update(Certificates.inside(self.directory).settings)
         settings = merge_settings(defaults.items(), self.settings)
-        return Server(
+        server = Server(
             name=f"{HOST}:{port}",
             host=HOST,
             port=port,
@@ -513,10 +514,13 @@ class ThrowawayCluster:
             password=self.password,
             tls=self.security.uses_tls,
         )
+        # Only a port that is known in advance appears as localhost:PORT in a suite's configuration.
+        return server if self.first_port is None else ipv6.with_ipv6(server, self.binary)
 
     def _start(self, index: int, server: Server) -> None:
         self._servers[index] = server
         server.write_config()
+        ipv6.choose_bind(server)
         if index in self._head_start:
             from clusterboot.testing.head_start import start_as_replica
 
