@@ -15,10 +15,12 @@ module on every run, wherever clusterboot is installed.
 from __future__ import annotations
 
 import os
+import sys
 import warnings
-from collections.abc import Generator, Iterator
+from collections.abc import Generator, Iterator, Sequence
 from contextlib import ExitStack, suppress
 from functools import partial
+from importlib.machinery import ModuleSpec, PathFinder
 from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -50,8 +52,29 @@ _CLUSTER_VARIABLES = ("CLUSTERBOOT_TOPOLOGY", "CLUSTERBOOT_NODES", "CLUSTERBOOT_
 _WRONG_TYPE = (TypeError, ValueError, pytest.UsageError)
 
 
+class _PlainFinder:
+    """Imports clusterboot's modules in the usual way, from the bytecode that pip has written.
+
+    pytest rewrites the asserts of any package that has a plugin. In a new environment, it would spend seconds
+    on compiling our modules again.
+    """
+
+    @staticmethod
+    def find_spec(name: str, path: Sequence[str] | None, target: object = None) -> ModuleSpec | None:
+        # Check the directory too, because with --import-mode=importlib, the user's tests may have such names.
+        if name.startswith("clusterboot.") and path and Path(path[0]).is_relative_to(Path(__file__).parent):
+            return PathFinder.find_spec(name, path)
+        return None
+
+
 def pytest_addoption(parser: pytest.Parser) -> None:
-    """Add the plugin's command-line options and ini settings."""
+    """Add the plugin's command-line options and ini settings, and put `_PlainFinder` before pytest's finder.
+
+    This is the only hook that is certain to run before a conftest.py imports clusterboot.
+    """
+    if _PlainFinder in sys.meta_path:  # from an earlier run in this process
+        sys.meta_path.remove(_PlainFinder)
+    sys.meta_path.insert(0, _PlainFinder)
     group = parser.getgroup("clusterboot", "a Redis or Valkey Cluster for tests")
     for name, (metavar, text) in _OPTIONS.items():
         option = f"--redis-cluster-{name}".replace("_", "-")
