@@ -30,6 +30,7 @@ import pytest
 if TYPE_CHECKING:
     from clusterboot.api.cluster import RedisCluster
     from clusterboot.api.fixture import FixtureLock, FixtureOptions
+    from clusterboot.api.server_logs import Recording
 
 # Each option's metavar and help text, by name.
 _OPTIONS = {
@@ -50,6 +51,9 @@ _CONFIG_HELP = "a setting for all servers, as NAME=VALUE; can be repeated"
 _CLUSTER_VARIABLES = ("CLUSTERBOOT_TOPOLOGY", "CLUSTERBOOT_NODES", "CLUSTERBOOT_URL", "REDIS_CLUSTER_NODES")
 # What `getini` raises for a value of the wrong type. UsageError has replaced the others in pytest 9.2.
 _WRONG_TYPE = (TypeError, ValueError, pytest.UsageError)
+# A section's title is "Captured", this key and the phase. It begins with "log", so that --show-capture and
+# junit_logging treat the section like Python's logging.
+_LOG_SECTION = "log of cluster"
 
 
 class _PlainFinder:
@@ -103,6 +107,7 @@ class _Session(NamedTuple):
 _SESSION = pytest.StashKey[_Session]()
 _ENVIRONMENT = pytest.StashKey[dict[str, str]]()
 _NOTE = pytest.StashKey[str]()
+_RECORDING: pytest.StashKey[Recording] = pytest.StashKey()
 _LAST_CLEANED = pytest.StashKey["RedisCluster"]()
 # The ID of the last finished test that asked for the cluster.
 _LAST_USER = pytest.StashKey[str]()
@@ -121,10 +126,18 @@ def pytest_configure(config: pytest.Config) -> None:
 
 @pytest.hookimpl(hookwrapper=True)
 def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, Any, None]:
-    """Attach the note about the chosen cluster to a report, because only reports leave an xdist worker."""
+    """Add the note about the chosen cluster to a report, and the servers' logs to that of a failure."""
     outcome = yield
+    report = outcome.get_result()
     if note := item.config.stash.get(_NOTE, ""):
-        outcome.get_result().clusterboot_note = note
+        report.clusterboot_note = note  # only reports leave an xdist worker
+    if recording := item.config.stash.get(_RECORDING, None):
+        recording.end_phase(report.when)
+        if report.failed:
+            for phase, text in recording.take_sections().items():
+                report.sections.append((f"Captured {_LOG_SECTION} {phase}", text))
+                # Later reports need it too, because JUnit XML takes its output from that of the teardown.
+                item.add_report_section(phase, _LOG_SECTION, text)
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
@@ -136,14 +149,15 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
 
 @pytest.hookimpl(hookwrapper=True, tryfirst=True)
 def pytest_runtest_protocol(item: pytest.Item) -> Iterator[None]:
-    """Take turns on a shared cluster, and disconnect the test's clients afterward."""
-    from clusterboot.api import clients
+    """Take turns on a shared cluster, record the servers' logs, and disconnect the test's clients."""
+    from clusterboot.api import clients, server_logs
 
     fixture_names = getattr(item, "fixturenames", ())
     item.config.stash[_AWAITS_CLEANING] = "clean_redis_cluster" in fixture_names
     _wait_for_turn(item)
     test = clients.Owner()
-    with clients.owned_by(test):
+    with clients.owned_by(test), server_logs.recording() as recording:
+        item.config.stash[_RECORDING] = recording
         yield  # the test runs here, and may open the session itself
     test.finish()
     clients.disconnect_finished()

@@ -12,7 +12,6 @@ import tempfile
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager, nullcontext, suppress
-from functools import partial
 from math import inf
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
@@ -20,14 +19,14 @@ from typing import TYPE_CHECKING, NamedTuple
 from clusterboot.api.cluster import RedisCluster
 from clusterboot.api.errors import hints_for
 from clusterboot.api.functions import plan_cluster, start_cluster
-from clusterboot.api.under_run import Choice, borrow_cluster, copy_cluster
+from clusterboot.api.under_run import Choice, borrow_cluster
 from clusterboot.base.command_lines import STATUS
 from clusterboot.base.option_names import PYTEST
 from clusterboot.errors import error_from, not_ready, usage_error
 from clusterboot.local.settings import with_module_paths
 from clusterboot.runner.access import Access, TimeLimits, load_access
 from clusterboot.testing.security import SecurityOptions as SecurityOptions
-from clusterboot.testing.throwaway import parse_settings
+from clusterboot.testing.throwaway import ThrowawayCluster, parse_settings
 
 if TYPE_CHECKING:
     from clusterboot.core.results import StatusResult
@@ -70,14 +69,7 @@ def ready_cluster(
     if options.topology and options.server_options:
         hint = "remove the other redis_cluster options"
         raise usage_error("with a topology, the fixture does not start any servers.", hint)
-    if choice.record:
-        with hints_for(None, PYTEST):
-            timeout = _parse_timeout(options.timeout)
-        provide = partial(borrow_cluster, warn=warn) if choice.is_claimed else copy_cluster
-        with provide(choice.record, timeout) as cluster:
-            yield cluster, None
-        return
-    if options.topology is not None:
+    if options.topology is not None and not choice.record:
         file = Path(options.topology)
         with hints_for(file, PYTEST):
             cluster, lock = _running_cluster(file, _parse_timeout(options.timeout))
@@ -85,14 +77,22 @@ def ready_cluster(
             yield cluster, lock
         return
     with hints_for(None, PYTEST):
-        primaries = _parse_int("primaries", options.primaries or "3")
-        replicas = _parse_int("replicas", options.replicas or "1")
         timeout = _parse_timeout(options.timeout)
-        parsed = parse_settings(options.config, option="redis_cluster_config")
-        settings = with_module_paths(parsed, options.directories)
-        servers = plan_cluster(primaries, replicas, options.server, settings, options.security, timeout)
-    with start_cluster(servers, PYTEST) as cluster:
+        if choice.record and choice.is_claimed:
+            provider = borrow_cluster(choice.record, timeout, warn)
+        else:
+            servers = choice.record.new_cluster(timeout) if choice.record else _plan(options, timeout)
+            provider = start_cluster(servers, PYTEST, keep_logs=choice.keep_logs)
+    with provider as cluster:
         yield cluster, None
+
+
+def _plan(options: FixtureOptions, timeout: float | None) -> ThrowawayCluster:
+    primaries = _parse_int("primaries", options.primaries or "3")
+    replicas = _parse_int("replicas", options.replicas or "1")
+    parsed = parse_settings(options.config, option="redis_cluster_config")
+    settings = with_module_paths(parsed, options.directories)
+    return plan_cluster(primaries, replicas, options.server, settings, options.security, timeout)
 
 
 def clean(cluster: RedisCluster) -> str | None:

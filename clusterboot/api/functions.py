@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, closing, contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from clusterboot import render
+from clusterboot.api import server_logs
 from clusterboot.api.arguments import optional_path, setting_lines, time_limits
 from clusterboot.api.cluster import RedisCluster
 from clusterboot.api.errors import hints_for
@@ -175,24 +176,42 @@ def plan_cluster(
 
 
 @contextmanager
-def start_cluster(servers: ThrowawayCluster, options: OptionNames) -> Iterator[RedisCluster]:
-    """Yield the cluster once it is Ready, and remove it afterward. Hints name the caller's `options`."""
+def start_cluster(
+    servers: ThrowawayCluster,
+    options: OptionNames,
+    keep_logs: Callable[[ThrowawayCluster], None] = lambda servers: None,
+) -> Iterator[RedisCluster]:
+    """Yield the cluster once it is Ready, and remove it afterward. Hints name the caller's `options`.
+
+    `keep_logs` is called once the cluster is Ready, and before it is removed, even if it never was Ready.
+    """
     stack = ExitStack()
     try:
         with hints_for(None, options):
             stack.enter_context(servers)
-            servers.wait()
-            # Import these only after the servers have started, so that the imports do not delay them.
-            from clusterboot.api.blocking import run_blocking
-            from clusterboot.api.cleaner import Cleaner
-
-            run_blocking(servers.form())
-            cleaner = Cleaner(servers)
+            stack.callback(keep_logs, servers)
+            cleaner = _form(servers)
+            keep_logs(servers)
         with open_cluster(servers, cleaner) as cluster:
             yield cluster
     finally:
         with hints_for(None, options):
             stack.close()
+
+
+def _form(servers: ThrowawayCluster) -> Cleaner:
+    """Form the cluster of servers that are starting, and return its cleaner."""
+    try:
+        servers.wait()
+        # Import these only after the servers have started, so that the imports do not delay them.
+        from clusterboot.api.blocking import run_blocking
+        from clusterboot.api.cleaner import Cleaner
+
+        run_blocking(servers.form())
+        return Cleaner(servers)
+    except BaseException:  # pytest-timeout does not raise an Exception
+        server_logs.record_failed_start(servers.servers)
+        raise
 
 
 @contextmanager
@@ -210,7 +229,7 @@ def open_cluster(servers: ThrowawayCluster, cleaner: Cleaner) -> Iterator[RedisC
     )
     CLEANERS[servers.file] = cleaner
     try:
-        with closing(cluster):
+        with server_logs.followed(servers.servers), closing(cluster):
             yield cluster
     finally:
         del CLEANERS[servers.file]

@@ -15,10 +15,12 @@ from typing import NamedTuple
 
 from clusterboot.api.cluster import RedisCluster
 from clusterboot.api.errors import hints_for
-from clusterboot.api.functions import open_cluster, start_cluster
+from clusterboot.api.functions import open_cluster
 from clusterboot.base.option_names import PYTEST
 from clusterboot.base.wording import inflect, join_words
+from clusterboot.testing.kept_logs import hand_over_logs
 from clusterboot.testing.run_record import RunRecord, find_record
+from clusterboot.testing.throwaway import ThrowawayCluster
 
 _NOT_USED = "clusterboot: the fixtures do not use the cluster of 'clusterboot run'"
 _COPY = "one with the same server and settings"
@@ -30,11 +32,18 @@ class Choice(NamedTuple):
     """What the fixtures take from `run`, and the `note` for pytest's summary.
 
     Without a `record`, they take nothing. With one, they use the cluster if `is_claimed`, and else copy it.
+    `own_run` is the `run` that has started pytest, for the cases in which `record` may be another or none.
     """
 
     record: RunRecord | None = None
     is_claimed: bool = False
     note: str = ""
+    own_run: RunRecord | None = None
+
+    def keep_logs(self, servers: ThrowawayCluster) -> None:
+        """Hand the logs of a cluster that the fixtures have started to `run`, for its --keep-logs."""
+        if run := self.own_run or self.record:
+            hand_over_logs(servers, run.directory, label=os.environ.get("PYTEST_XDIST_WORKER", "pytest"))
 
 
 def choose(
@@ -53,11 +62,12 @@ def choose(
     file = environment.get("CLUSTERBOOT_TOPOLOGY")
     record = find_record(Path(file)) if file else None
     if topology:
-        return _choose_with_topology(Path(topology), record, claims)
+        return _choose_with_topology(Path(topology), record, claims)._replace(own_run=record)
     if record is None:
         return Choice(note=_no_run_note(environment))
     if options:
-        return Choice(note=f"{_NOT_USED}, because {join_words(options)} {inflect('is', options)} set")
+        note = f"{_NOT_USED}, because {join_words(options)} {inflect('is', options)} set"
+        return Choice(note=note, own_run=record)
     if is_worker:
         return Choice(record, note=f"{_NOT_USED}; each xdist worker starts {_COPY}")
     if not record.claim(claims, shared=False):
@@ -98,14 +108,3 @@ def borrow_cluster(
             cleaner = Cleaner(servers, record.setups)
             stack.enter_context(cleaner.borrowed(on_keys_lost=lambda: warn(_KEYS_LOST)))
         yield stack.enter_context(open_cluster(servers, cleaner))
-
-
-@contextmanager
-def copy_cluster(record: RunRecord, timeout: float | None) -> Iterator[RedisCluster]:
-    """Yield a new cluster like that of `run`, and remove it afterward. Raises ClusterbootError."""
-    servers = record.new_cluster(timeout)
-    with start_cluster(servers, PYTEST) as cluster:
-        try:
-            yield cluster
-        finally:
-            record.add_other_logs(servers, label=os.environ.get("PYTEST_XDIST_WORKER", "pytest"))

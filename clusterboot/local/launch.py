@@ -20,7 +20,14 @@ from clusterboot.errors import Exit, NodeFailed, OutOfTime, Problem, error_from
 from clusterboot.local import ipv6, process
 from clusterboot.local.binary import Binary
 from clusterboot.local.environment import with_usable_locale
-from clusterboot.local.server import CONFIG, LOG, Server, check_ports, check_supported, is_answering
+from clusterboot.local.server import (
+    CONFIG,
+    Server,
+    check_ports,
+    check_supported,
+    is_answering,
+    without_secrets,
+)
 
 _POLL_SECONDS = 0.01
 # Keep a reference to every child process, because Python warns if it discards one that is still running.
@@ -108,14 +115,11 @@ def no_answer_problem(server: Server, timeout: float) -> Problem:
 
 
 def read_log(server: Server, offset: int) -> str:
-    """Return the log from byte `offset`. Passwords are masked, since servers log rejected config lines."""
-    text = ""
-    with suppress(FileNotFoundError), (server.directory / LOG).open("rb") as file:
+    """Return the log from byte `offset`, without passwords."""
+    with suppress(FileNotFoundError), server.log.open("rb") as file:
         file.seek(offset)
-        text = file.read().decode(errors="replace")
-    for secret in server.secrets:
-        text = text.replace(secret, "*****")
-    return text
+        return without_secrets(file.read(), server.secrets)
+    return ""
 
 
 def last_lines(log: str) -> str:
@@ -220,7 +224,7 @@ def relaunch(binary: Binary, server: Server, record: OnStart) -> subprocess.Pope
 
 def _launch(binary: Binary, server: Server) -> _StartedServer:
     """Start a process that becomes the server once a line is written to its stdin (see `_GATED_EXEC`)."""
-    log_fd = os.open(server.directory / LOG, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_NOFOLLOW, 0o600)
+    log_fd = os.open(server.log, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_NOFOLLOW, 0o600)
     # Keep the password out of the environment, because the server outlives the user's shell. The server reads
     # the password from its config file.
     env = {name: value for name, value in os.environ.items() if value != server.password}

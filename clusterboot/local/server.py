@@ -9,7 +9,7 @@ import errno
 import os
 import re
 import socket
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -73,6 +73,11 @@ class Server:
         """The client port and the bus port."""
         bus_port = self.bus_port or (self.port + BUS_OFFSET)
         return self.port, bus_port
+
+    @property
+    def log(self) -> Path:
+        """The file that it logs to."""
+        return self.directory / LOG
 
     @property
     def keeps_data(self) -> bool:
@@ -148,6 +153,14 @@ class Server:
             message += "still holding the port for a recent or outgoing connection."
             hint = "retry in a minute, or choose another port"
         return self.problem("port-in-use", message, hint=hint)._replace(kind=Kind.PORT_TAKEN)
+
+
+def without_secrets(log: bytes, secrets: Iterable[str]) -> str:
+    """Return a log as text, with the `Server.secrets` masked, since servers log rejected config lines."""
+    text = log.decode(errors="replace")
+    for secret in secrets:
+        text = text.replace(secret, "*****")
+    return text
 
 
 def keeps_data(settings: Mapping[str, str]) -> bool:

@@ -9,7 +9,6 @@ from __future__ import annotations
 import fcntl
 import json
 import os
-import shutil
 from collections.abc import Iterable, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
@@ -30,8 +29,6 @@ from clusterboot.testing.throwaway import PASSWORD_FILE, TOPOLOGY_FILE, Throwawa
 from clusterboot.topology import Topology
 
 _RECORD = "run.json"
-# Has a directory with the server logs of each cluster that pytest has started in addition.
-_OTHER_LOGS = "other-logs"
 
 
 @dataclass(frozen=True, repr=False)  # no repr, because the settings may contain a passphrase
@@ -87,19 +84,6 @@ class RunRecord:
         except OSError:
             return False
         return True
-
-    def add_other_logs(self, cluster: ThrowawayCluster, label: str) -> None:
-        """Store the logs of another cluster for `run --keep-logs`, unless `run` has already ended."""
-        with suppress(OSError):
-            (self.directory / _OTHER_LOGS).mkdir(exist_ok=True)
-            cluster.copy_logs(self.directory / _OTHER_LOGS / f"{label}-{os.getpid()}")
-
-
-def copy_other_logs(cluster: ThrowawayCluster, directory: Path) -> None:
-    """Copy the logs from `RunRecord.add_other_logs`. Raises OSError."""
-    source = cluster.directory / _OTHER_LOGS
-    for logs in source.glob("*"):
-        shutil.copytree(logs, directory / logs.name, dirs_exist_ok=True)
 
 
 def write_record(cluster: ThrowawayCluster, setups: Setups) -> None:

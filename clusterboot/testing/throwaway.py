@@ -46,9 +46,8 @@ from clusterboot.local import ipv6
 from clusterboot.local.certificates import Certificates
 from clusterboot.local.cleanup import remove_directory
 from clusterboot.local.guardian_client import GuardianClient
-from clusterboot.local.launch import exited_problem, read_log, wait_for_servers, with_unprotected_bus
+from clusterboot.local.launch import exited_problem, wait_for_servers, with_unprotected_bus
 from clusterboot.local.server import (
-    LOG,
     Server,
     check_ports,
     check_supported,
@@ -178,14 +177,13 @@ def directory_error(error: OSError) -> UsageError:
 
 def _empty_directory(server: Server) -> None:
     """Leave a stopped server only a new config file, and its log, which may tell why a test has failed."""
-    log = server.directory / LOG
     set_aside = server.directory.with_suffix(".log")
     with suppress(FileNotFoundError):
-        log.replace(set_aside)
+        server.log.replace(set_aside)
     remove_directory(str(server.directory))
     server.write_config()
     with suppress(FileNotFoundError):
-        set_aside.replace(log)
+        set_aside.replace(server.log)
 
 
 @dataclass(eq=False, repr=False)  # no repr, because the settings may contain a passphrase
@@ -262,6 +260,11 @@ class ThrowawayCluster:
         ]
 
     @property
+    def servers(self) -> tuple[Server, ...]:
+        """The servers, in topology order. They are final after `wait`."""
+        return tuple(self._servers)
+
+    @property
     def server_settings(self) -> list[tuple[Setting, ...]]:
         """The settings of each server, including those that clusterboot has added."""
         return [server.settings for server in self._servers]
@@ -291,7 +294,7 @@ class ThrowawayCluster:
     @property
     def logs(self) -> list[Path]:
         """The servers' log files."""
-        return [server.directory / LOG for server in self._servers]
+        return [server.log for server in self._servers]
 
     @property
     def url(self) -> str:
@@ -451,15 +454,22 @@ class ThrowawayCluster:
                 raise directory_error(error) from None
         wait_for_servers(self._servers, if_starting, self._deadline)
 
-    def copy_logs(self, directory: Path) -> None:
-        """Copy the servers' logs to `directory`, one file per node and without passwords. Raises OSError."""
-        directory.mkdir(parents=True, exist_ok=True)
+    @property
+    def logs_by_file_name(self) -> dict[str, Path]:
+        """The logs that exist, by the name that each one gets from --keep-logs."""
+        logs = {}
         for node, server in zip(self.topology.nodes, self._servers, strict=True):
             has_own_name = node.name != node.address
             # CI artifact names cannot contain ":". Using "+" is safe, because no node name contains it.
             name = node.name.replace(":", "+") if has_own_name else directory_name(server.host, server.port)
-            if (server.directory / LOG).exists():
-                (directory / f"{name}.log").write_text(read_log(server, offset=0), encoding="utf-8")
+            if server.log.exists():
+                logs[f"{name}.log"] = server.log
+        return logs
+
+    @property
+    def secrets(self) -> tuple[str, ...]:
+        """What must be masked in the logs. It is the same for all servers."""
+        return self._servers[0].secrets
 
     @cached_property
     def real_topology(self) -> Topology:

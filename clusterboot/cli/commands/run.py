@@ -231,11 +231,10 @@ def _report_start_failure(shell: Shell, work: Callable[[], int]) -> int:
 
 def _keep_logs(cluster: ThrowawayCluster, directory: Path) -> None:
     """Copy the server logs. If that fails, print why, but do not change the outcome of the run."""
-    from clusterboot.testing.run_record import copy_other_logs
+    from clusterboot.testing.kept_logs import copy_logs
 
     try:
-        cluster.copy_logs(directory)
-        copy_other_logs(cluster, directory)
+        copy_logs(cluster, directory)
         outcome = f"the server logs are in {directory}"
     except OSError as error:
         outcome = f"the logs cannot be written to {directory}: {os_error_text(error)}"

@@ -15,6 +15,7 @@ from clusterboot.errors import UsageError
 from clusterboot.local.binary import Binary, find_server
 from clusterboot.local.server import Server
 from clusterboot.testing import throwaway as cluster
+from clusterboot.testing.kept_logs import copy_logs
 from clusterboot.testing.ports import HOST, claim_free_ports
 from clusterboot.testing.throwaway import ThrowawayCluster
 from clusterboot.topology import load
@@ -78,7 +79,7 @@ def test_logs_have_names_that_a_ci_artifact_may_have_and_no_two_the_same(tmp_pat
         (tmp_path / str(port)).mkdir()
         (tmp_path / str(port) / "log").write_text(str(port))
         throwaway._servers.append(Server("", HOST, port, tmp_path / str(port)))
-    throwaway.copy_logs(tmp_path / "kept")
+    copy_logs(throwaway, tmp_path / "kept")
     logs = {path.name: path.read_text() for path in (tmp_path / "kept").iterdir()}
     assert sorted(logs.values()) == [str(port) for port in range(10001, 10007)]
     # actions/upload-artifact rejects these characters (path-and-artifact-name-validation.ts).

@@ -117,6 +117,8 @@ def test_the_cluster_of_run_is_started_again_and_keeps_its_logs(
     assert ended.exit == 1, ended
     assert b"1 failed, 1 passed" in ended.out
     assert b"it was started again" in ended.out
+    assert b"# from the second test" in ended.out
+    assert b"# from the first test" not in ended.out
     [log] = logs.iterdir()
     assert "from the first test" in log.read_text()
     assert "from the second test" in log.read_text()
@@ -157,6 +159,32 @@ def test_workers_start_clusters_like_that_of_run(pytester: pytest.Pytester, star
     assert ended.out.decode().count(f"{NOT_USED}; each xdist worker starts one with the same") == 1
     assert sorted(log.parent.name[:3] for log in logs.glob("*/left.log")) == ["gw0", "gw1"]
     run.check_nothing_left()
+
+
+def test_run_keeps_the_logs_of_other_clusters_even_if_pytest_dies_or_they_do_not_start(
+    pytester: pytest.Pytester, start: Start
+) -> None:
+    suite = pytester.makepyfile(
+        """
+        import os
+
+        def test_it(redis_cluster):
+            redis_cluster.client().eval("redis.log(redis.LOG_WARNING, ARGV[1])", 1, "key", redis_cluster.url)
+            os._exit(1)  # as pytest-timeout does
+        """
+    )
+    server = binary(any_kind())
+    options = [
+        f"--redis-cluster-{word}" for word in ("primaries=1", "replicas=0", f"server={server}", "auth")
+    ]
+    command = shlex.join([*PYTEST, *options, str(suite)])
+    script = f"{command}; {command} --redis-cluster-config=maxmemory=much"
+    logs = pytester.path / "logs"
+    ended = start(*ONE, "--server", server, "--keep-logs", logs, "--", "sh", "-c", script).end(timeout=300)
+    assert ended.exit == 1, ended
+    texts = [file.read_text() for file in logs.glob("*/*")]
+    has_lines = [("redis://default:*****@" in text, "maxmemory much" in text) for text in texts]
+    assert sorted(has_lines) == [(False, True), (True, False)]
 
 
 def live_run(start: Start) -> tuple[Running, Path, str]:
