@@ -69,7 +69,8 @@ def exited_problem(server: Server, status: int, offset: int = 0) -> Problem:
     """
     log = read_log(server, offset)
     if match := _PORT_IN_USE.search(log):
-        host = server.host if "*" in match["host"] else match["host"]  # * and ::* stand for all addresses
+        host_by_wildcard = {"*": server.host, "::*": "::1"}  # the user's `bind` may have these
+        host = host_by_wildcard.get(match["host"], match["host"])
         return server.port_in_use_problem(host, int(match["port"]))
     if server.tls and _NO_TLS.search(log):
         message = "this server was built without TLS, like the one that clusterboot[embedded] installs."

@@ -79,6 +79,7 @@ def test_logs_have_names_that_a_ci_artifact_may_have_and_no_two_the_same(tmp_pat
         (tmp_path / str(port)).mkdir()
         (tmp_path / str(port) / "log").write_text(str(port))
         throwaway._servers.append(Server("", HOST, port, tmp_path / str(port)))
+    throwaway.directory = tmp_path
     copy_logs(throwaway, tmp_path / "kept")
     logs = {path.name: path.read_text() for path in (tmp_path / "kept").iterdir()}
     assert sorted(logs.values()) == [str(port) for port in range(10001, 10007)]
