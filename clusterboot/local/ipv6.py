@@ -12,7 +12,7 @@ from dataclasses import replace
 
 from clusterboot.local.binary import Binary
 from clusterboot.local.server import CONFIG, Server, bind_error
-from clusterboot.local.settings import Setting
+from clusterboot.local.settings import Setting, unquote
 
 COMMENT: Setting = ("#", "clusterboot adds ::1 to bind at each start, if the ports are free there")
 _IPV4 = "127.0.0.1"
@@ -22,8 +22,12 @@ BOTH_ADDRESSES = f"{_IPV4} -::1"
 
 def with_ipv6(server: Server, binary: Binary) -> Server:
     """Return the server with the `COMMENT` if it is on 127.0.0.1, and the user has not set `bind`."""
+    settings = dict(server.settings)
     # Older servers do not understand the "-".
-    if server.host != _IPV4 or "bind" in dict(server.settings) or not binary.is_at_least_6_2:
+    if server.host != _IPV4 or "bind" in settings or not binary.is_at_least_6_2:
+        return server
+    # If the user has cleared this, nodes listed as localhost would meet on ::1, and send clients there.
+    if not unquote(settings.get("cluster-announce-ip", _IPV4)):
         return server
     return replace(server, settings=(*server.settings, COMMENT))
 

@@ -70,10 +70,11 @@ def test_each_start_checks_both_ports_again(tmp_path: Path, offset: int) -> None
         ({"program": Binary("fork")}, ["127.0.0.1"]),
         ({"host": "127.0.0.2"}, ["127.0.0.2"]),
         ({"settings": (("bind", "127.0.0.1"),)}, ["127.0.0.1"]),
+        ({"settings": (("cluster-announce-ip", '""'),)}, ["127.0.0.1"]),
         ({"settings": (("BIND", "127.0.0.1"),)}, [BOTH, "127.0.0.1"]),  # the last line wins
     ],
 )
-def test_old_servers_other_hosts_and_the_users_bind_get_no_ipv6(tmp_path: Path, options, binds) -> None:
+def test_old_servers_other_hosts_and_the_users_addresses_get_no_ipv6(tmp_path: Path, options, binds) -> None:
     assert chosen_binds(configured(tmp_path, **options)) == binds
 
 

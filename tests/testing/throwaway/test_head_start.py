@@ -69,7 +69,7 @@ def describe(cluster):
             (names[id_], flags, names.get(primary), *rest[2:]) for id_, _, flags, primary, *rest in lines
         }
         config = pairs(call(address, "CONFIG", "GET", "*"))
-        for particular in ("port", "dir", "replicaof", "slaveof"):
+        for particular in ("port", "bind", "dir", "replicaof", "slaveof"):
             config.pop(particular, None)
         info = call(address, "INFO") + call(address, "CLUSTER", "INFO")
         fields = "second_repl_offset|cluster_state|cluster_known_nodes|cluster_size|cluster_\\w+_epoch"
