@@ -9,7 +9,9 @@ The pytest plugin imports this module in every run, so it imports next to nothin
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
+from io import FileIO
+from os import stat
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
@@ -22,29 +24,41 @@ Excerpt = tuple[str, str]
 
 
 class _Log:
-    """A server's log, and how much of it has been read. A restarted server appends to the same file."""
+    """A server's log, and how much of it has been read. A restarted server appends to the same file.
+
+    It is read while the test's mocks are still in place, so it avoids `open` and `Path`, and holds on to the
+    real `stat`.
+    """
 
     def __init__(self, server: Server) -> None:
         self.server = server
-        self._path = server.log
+        self._path = str(server.log)
         self._offset = 0
 
     def skip(self) -> None:
-        with suppress(OSError):
-            self._offset = self._path.stat().st_size
+        self._offset = self._size()
 
     def read_new_lines(self) -> str:
+        if self._size() <= self._offset:
+            return ""
         from clusterboot.local.server import without_secrets
 
-        with suppress(OSError):
-            if self._path.stat().st_size > self._offset:
-                with self._path.open("rb") as file:
-                    file.seek(self._offset)
-                    # Leave a line that is still being written, because half a password would not be masked.
-                    lines, newline, _ = file.read().rpartition(b"\n")
-                self._offset += len(lines + newline)
-                return without_secrets(lines + newline, self.server.secrets)
-        return ""
+        try:
+            with FileIO(self._path) as file:
+                file.seek(self._offset)
+                new = file.readall()
+        except OSError:
+            return ""
+        # Leave a line that is still being written, because half a password would not be masked.
+        lines = new[: new.rfind(b"\n") + 1]
+        self._offset += len(lines)
+        return without_secrets(lines, self.server.secrets)
+
+    def _size(self) -> int:
+        try:
+            return stat(self._path).st_size  # noqa: PTH116
+        except OSError:
+            return 0
 
 
 class Recording:

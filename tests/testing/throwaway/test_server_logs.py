@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable
 from pathlib import Path
+from unittest.mock import patch
 from xml.etree import ElementTree
 
 import pytest
@@ -107,6 +108,15 @@ def test_only_whole_lines_are_read_and_any_bytes_can_be_shown(tmp_path: Path) ->
             test.end_phase("teardown")
     assert test.take_sections() == {"setup": "a:\n�\n", "call": "a:\nhalf of *****\nanother subtest\n"}
     assert test.take_sections() == {}
+
+
+def test_the_mocks_of_a_test_do_not_get_in_the_way(tmp_path: Path) -> None:
+    server = Server("a", "127.0.0.1", 1, tmp_path)
+    with followed([server]), recording() as test:
+        server.log.write_text("line\n")
+        with patch("os.stat"), patch("builtins.open"), patch("pathlib.Path.open"):
+            test.end_phase("call")
+    assert test.take_sections() == {"call": "a:\nline\n"}
 
 
 @pytest.mark.parametrize(
