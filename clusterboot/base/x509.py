@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from math import inf
 from typing import NamedTuple
@@ -16,6 +17,10 @@ _EXTENDED_USAGE = bytes.fromhex("551d25")
 _ALTERNATIVE_NAMES = bytes.fromhex("551d11")
 _COMMON_NAME = bytes.fromhex("550403")
 _CLIENT_AUTH = bytes.fromhex("2b06010505070302")
+# OpenSSL accepts a wildcard only as the whole first label, in front of at least two others (valid_star in
+# v3_utl.c). None of the labels may have an underscore, not even the one that the wildcard stands for.
+_LABEL = r"[a-z0-9]([a-z0-9-]*[a-z0-9])?"
+_FITS_WILDCARD = re.compile(rf"[a-z0-9-]+(?P<domain>(\.{_LABEL}){{2,}})")
 
 
 class Certificate(NamedTuple):
@@ -33,10 +38,11 @@ class Certificate(NamedTuple):
     hostnames: tuple[str, ...] = ()
 
     def covers_name(self, hostname: str) -> bool:
-        """Whether it is valid for `hostname`. A wildcard stands for the first label only (RFC 6125)."""
-        name = hostname.lower().removesuffix(".")
-        _first_label, _, domain = name.partition(".")
-        return any(valid.lower() in (name, f"*.{domain}") for valid in self.hostnames)
+        """Whether it is valid for `hostname`, as OpenSSL decides it. A final dot must match too."""
+        name = hostname.lower()
+        valid_names = [valid.lower() for valid in self.hostnames]
+        fit = _FITS_WILDCARD.fullmatch(name)
+        return name in valid_names or (fit is not None and f"*{fit['domain']}" in valid_names)
 
 
 def parse_certificate(der: bytes) -> Certificate:

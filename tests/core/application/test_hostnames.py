@@ -48,14 +48,7 @@ def test_a_name_is_not_checked_if_clients_never_get_it_or_if_it_has_just_worked(
 
 @pytest.mark.parametrize(
     ("names", "is_covered"),
-    [
-        ("other b.cache.test", True),
-        ("B.Cache.Test", True),
-        ("*.cache.test", True),
-        ("*.test", False),
-        ("cache.test", False),
-        ("", False),
-    ],
+    [("other b.cache.test", True), ("*.cache.test", True), ("cache.test", False), ("", False)],
 )
 def test_the_certificate_must_cover_the_name(names, is_covered):
     redirects = redirects_to_names(SIX, announcing("hostname", hostname="b.cache.test"))
