@@ -10,10 +10,9 @@ from collections.abc import Iterable, Iterator
 
 from clusterboot.base.addresses import Family, family_of, is_ip_address
 from clusterboot.base.wording import it_or_them, join_few
-from clusterboot.core.nodes.addressing import ANNOUNCE_IP, MUST_BE_FIXED, meet_address
+from clusterboot.core.nodes.addressing import ANNOUNCE_IP, MUST_BE_FIXED
 from clusterboot.core.nodes.views import Views
 from clusterboot.errors import Problem, warning
-from clusterboot.topology import Topology
 
 
 def cluster_family(views: Views) -> Family:
@@ -47,19 +46,3 @@ def mixed_family_warnings(hosts: Iterable[tuple[str, str]], views: Views) -> Ite
     hint = f"set {ANNOUNCE_IP} to each node's own {usual} address, with CONFIG SET and in its config file"
     hint += f" ({MUST_BE_FIXED})"
     yield warning("address-families-mixed", message, names[0], hint=hint)
-
-
-def planned_family_warnings(topology: Topology, views: Views) -> Iterator[Problem]:
-    """Yield a warning if the nodes that have yet to join would add a second family."""
-    hosts = []
-    for node in topology.nodes:
-        view = views.get(node.name)
-        if view is not None and len(view.peers) == 1:
-            host, _port, _bus_port = meet_address(node, view)
-            hosts.append((node.name, host))
-    if not hosts:
-        return
-    for line in views.lines:
-        if not line.myself and line.id in views.name_by_id:
-            hosts.append((views.name_by_id[line.id], line.ip))
-    yield from mixed_family_warnings(hosts, views)

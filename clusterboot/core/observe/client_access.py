@@ -11,9 +11,10 @@ from clusterboot.base.x509 import Certificate
 from clusterboot.core.application import addresses, announced_ports, hostnames
 from clusterboot.core.application.certificates import client_expiry_warnings, expiry_warnings
 from clusterboot.core.application.families import mixed_family_warnings
+from clusterboot.core.application.planned_addresses import Meets, joining_nodes, views_after_meeting
 from clusterboot.core.control.other_run import with_many_clients
 from clusterboot.core.nodes.views import Views, to_int
-from clusterboot.core.observe.local_addresses import reached_directly, taken_by_others
+from clusterboot.core.observe.local_addresses import reached_directly, read_local_addresses, taken_by_others
 from clusterboot.core.observe.look import look_at
 from clusterboot.core.observe.reachable import MAX_PROBES, PROBE_SECONDS, reachable_among, unresolved_among
 from clusterboot.errors import Kind, Problem, warning
@@ -26,10 +27,13 @@ from clusterboot.wire.tls import certificates_in_file, read_certificate, unverif
 Chains = Mapping[str, Sequence[Certificate]]
 
 
-async def access_warnings(fleet: Asker, topology: Topology, views: Views, until: float) -> list[Problem]:
+async def access_warnings(
+    fleet: Asker, topology: Topology, views: Views, until: float, planned_meets: Meets = ()
+) -> list[Problem]:
     """Return the warnings about addresses and certificates. Never raises.
 
-    The checks end at `until`, a time on the event loop's clock.
+    The checks end at `until`, a time on the event loop's clock. They cover the addresses that the nodes will
+    give out after the `planned_meets`.
     """
     tls = topology.tls
     try:
@@ -38,7 +42,7 @@ async def access_warnings(fleet: Asker, topology: Topology, views: Views, until:
                 chains = await _session_chains(fleet, views)
             else:
                 chains = await _tls_port_chains(views)
-            warnings = await _address_warnings(fleet, topology, views, chains)
+            warnings = await _address_warnings(fleet, topology, views, chains, planned_meets)
             warnings += await _hostname_warnings(topology, views, chains)
     except TimeoutError:
         message = "could not check addresses and certificates within the timeout."
@@ -49,9 +53,17 @@ async def access_warnings(fleet: Asker, topology: Topology, views: Views, until:
     return [*warnings, *expiry_warnings(chains, time.time())]
 
 
-async def _address_warnings(fleet: Asker, topology: Topology, views: Views, chains: Chains) -> list[Problem]:
+async def _address_warnings(
+    fleet: Asker, topology: Topology, views: Views, chains: Chains, meets: Meets
+) -> list[Problem]:
+    joining = joining_nodes(views, meets)
+    probed_later = set()
+    if joining:
+        # `planned_port_warnings` tries these ports, because its warning also names the setting.
+        probed_later = {other.address for other in announced_ports.ports_to_probe(topology, views, {})}
+        views = views_after_meeting(topology, views, meets, await read_local_addresses(fleet, joining))
     redirects = addresses.find_redirects(topology, views)
-    if any(redirect.is_suspect for redirect in redirects):
+    if not joining and any(redirect.is_suspect for redirect in redirects):
         # Query the nodes again before warning. When the views were taken, new nodes may not have known their
         # own address yet.
         again = await look_at(fleet, views)
@@ -63,7 +75,7 @@ async def _address_warnings(fleet: Asker, topology: Topology, views: Views, chai
         redirects = [redirect for redirect in redirects if not redirect.is_plaintext]
     else:
         tls_warnings += announced_ports.tls_port_warnings(topology, views)
-    reachable = await reachable_among(list(addresses.addresses_to_probe(redirects)))
+    reachable = await reachable_among(list(addresses.addresses_to_probe(redirects) - probed_later))
     dialed = {redirect.node.name: redirect.reached for redirect in redirects if redirect.is_suspect}
     direct = await reached_directly(fleet, dialed)
     former = addresses.former_addresses(redirects, direct)
@@ -72,7 +84,7 @@ async def _address_warnings(fleet: Asker, topology: Topology, views: Views, chai
     taken = await taken_by_others(fleet, in_doubt)
     hosts = [(redirect.node.name, redirect.address.host) for redirect in redirects]
     return [
-        *addresses.address_warnings(redirects, reachable, direct, taken),
+        *addresses.address_warnings(redirects, reachable | probed_later, direct, taken),
         *mixed_family_warnings(hosts, views),
         *tls_warnings,
     ]

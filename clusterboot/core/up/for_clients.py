@@ -7,7 +7,6 @@ from collections import Counter
 from collections.abc import Collection
 from contextlib import suppress
 
-from clusterboot.core.application.families import planned_family_warnings
 from clusterboot.core.application.settings import Layout
 from clusterboot.core.goal.examine import Goal
 from clusterboot.core.goal.reported_zones import reported_zone_warnings
@@ -15,7 +14,7 @@ from clusterboot.core.goal.situation import root_primary
 from clusterboot.core.nodes.masterauth import primary_by_replica
 from clusterboot.core.observe.client_access import access_warnings, planned_port_warnings
 from clusterboot.core.observe.setups import setup_warnings
-from clusterboot.core.plan.steps import Detach, Failover, MoveSlots, Replicate
+from clusterboot.core.plan.steps import Detach, Failover, Meet, MoveSlots, Replicate
 from clusterboot.core.up.run import Run
 from clusterboot.wire.ask import now
 
@@ -65,10 +64,13 @@ def _heirs(goal: Goal, leaving: Collection[str]) -> dict[str, str]:
 
 
 async def warn_about_access(run: Run, goal: Goal) -> None:
-    """Check addresses and certificates at the end, because nodes learn their addresses when they meet."""
-    warnings = await access_warnings(run.fleet, run.topology, goal.views, _time_limit(run))
+    """Check addresses and certificates at the end, because nodes learn their addresses when they meet.
+
+    In a dry run, the MEETs are still to be sent, so it checks the addresses that they will lead to.
+    """
+    meets = [(step.node, step.peer) for step in goal.full_plan.steps if isinstance(step, Meet)]
+    warnings = await access_warnings(run.fleet, run.topology, goal.views, _time_limit(run), meets)
     if run.dry_run:
-        warnings += planned_family_warnings(run.topology, goal.views)
         with suppress(TimeoutError):
             async with asyncio.timeout_at(_time_limit(run)):
                 warnings += await planned_port_warnings(run.topology, goal.views, goal.target.primary_of)

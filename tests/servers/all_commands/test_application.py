@@ -327,9 +327,11 @@ def test_an_expiring_certificate_is_found_and_can_be_renewed_at_runtime(scene):
     cert, key = pki.issue("node", ips=["127.0.0.1"], days=5)
     scene.start(2, *pki.server_options)
     scene.servers.folder.joinpath("ca.pem").write_bytes(pki.ca.read_bytes())
+    planned = warnings("address-unusable", "up", FILE, "--dry-run")
     [problem] = warnings("certificate-expiring", "up", FILE)
     assert problem["message"] == f"the TLS certificate of {' and '.join(scene.names)} expires in 4 days."
-    plaintext = ["a port without TLS" in problem["message"] for problem in warnings("address-unusable")]
+    assert warnings("address-unusable") == planned
+    plaintext = ["a port without TLS" in problem["message"] for problem in planned]
     assert plaintext == [True] * (scene.kind == "redis70-tls")
     assert len(warnings("certificate-expiring", "status", scene.names[0])) == 1
     tls = json.dumps({"verify": False, "cert": str(cert), "key": str(key)})
@@ -347,7 +349,8 @@ def test_nodes_whose_certificates_have_only_names_give_out_those_names(scene):
     scene.start(2, *pki.server_options, "--cluster-node-timeout", "3000")
     scene.servers.folder.joinpath("ca.pem").write_bytes(pki.ca.read_bytes())
     scene.edit(nodes=[f"localhost:{port}" for port in scene.nodes.ports])
-    [problem] = warnings("address-unusable", "up", FILE)
+    [problem] = warnings("address-unusable", "up", FILE, "--dry-run")
+    assert warnings("address-unusable", "up", FILE) == [problem]
     assert "which its TLS certificate does not cover" in problem["message"]
     paste(problem)
     assert hosts_for_clients(scene.nodes) == {"localhost"}
