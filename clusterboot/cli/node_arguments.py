@@ -14,11 +14,12 @@ from clusterboot.errors import ClusterbootError, Problem, TopologyError, UsageEr
 from clusterboot.topology import MAX_NODES, Node, Topology, load
 from clusterboot.topology.address import MAX_PORT, AddressError, client_address, parse
 from clusterboot.topology.writer import starter_yaml
+from clusterboot.wire.replies import REQUIRE_LOGIN_HINT
 
 # Hints by problem code, for connection settings that come from options instead of a topology file.
 _HINTS = {
     "wrong-password": "check the password and --username",
-    "password-not-set": "omit the password",
+    "password-not-set": f"omit the password, or {REQUIRE_LOGIN_HINT}",
     "user-too-new": "omit --username",
     "connection-refused": "check the host and port, or start the server",
 }

@@ -32,7 +32,7 @@ from clusterboot.wire.nested import Nested
 from clusterboot.wire.outages import BUSY, CLUSTER_DOWN, raise_if_not_run
 from clusterboot.wire.pauses import timeout_without_pauses
 from clusterboot.wire.raw import OnBigReply, RawConnection, RawReply, any_rejected, encode_command
-from clusterboot.wire.replies import Rejected, acl_remedy, raise_errors
+from clusterboot.wire.replies import Rejected, login_remedy, raise_errors
 from clusterboot.wire.reply_limit import FreeMemory
 
 _INFO_SERVER = encode_command(b"INFO", b"server")
@@ -237,4 +237,4 @@ def restart_problem(name: str) -> Problem:
 
 def _kill_denied_problem(name: str, user: str) -> Problem:
     message = f"a connection to {name} broke, and the user {user} lacks the permissions to continue safely."
-    return node_problem("connection-lost", message, name, **acl_remedy(user, _KILL_RULES))
+    return node_problem("connection-lost", message, name, **login_remedy(user, _KILL_RULES))

@@ -619,9 +619,7 @@ class Fleet:
         was_accepted = link.connection is not None and link.connection.accepted
         closed_before_first_reply = was_accepted and not link.answered
         if self.tls and closed_before_first_reply:
-            # Blame the client certificate. A TLS 1.3 server checks that certificate only after the client has
-            # completed the handshake, so a rejection can look like a closed connection.
-            return failures.client_cert_problem(link.node, self.tls.cert, reason="it closed the connection")
+            return failures.hung_up_after_handshake_problem(link.node, self.tls.cert)
         return failures.hung_up_problem(link.node, link.ip, answered=link.answered)
 
     async def _read_rejected_certificate(self, link: _Link, tls: Tls) -> Certificate | None:

@@ -39,6 +39,11 @@ _NOT_YET_VALID = 9
 _EXPIRED = 10
 _UNKNOWN_CA = (18, 19, 20, 21)
 _WRONG_NAME = (62, 64)
+_ANY_PROXY = "any proxy or sidecar in front of the server"
+_SERVER_NAME_HINT = (
+    "set tls.server_name to a name that all nodes' certificates have (your clients must then expect that "
+    "name too)"
+)
 
 # Why a server rejects the client certificate, by TLS alert.
 _REASON_BY_ALERT = {
@@ -152,6 +157,16 @@ def client_cert_problem(node: Node, cert: Path | None, reason: str = "") -> Prob
     return _problem("tls-client-certificate", text, node, hint)
 
 
+def hung_up_after_handshake_problem(node: Node, cert: Path | None) -> Problem:
+    """Return the problem for a node that completed the TLS handshake, but hung up before its first reply.
+
+    A TLS 1.3 server checks the client certificate only after the client has completed the handshake, so a
+    rejection can look like that. So does a proxy that handles TLS itself, and cannot reach its server.
+    """
+    problem = client_cert_problem(node, cert, reason="it closed the connection")
+    return problem.with_remarks(f"if that is not the cause, check {_ANY_PROXY}")
+
+
 def _server_cert_problem(error: ssl.SSLCertVerificationError, node: Node, tls: Tls) -> Problem:
     code = error.verify_code
     if code in (_EXPIRED, _NOT_YET_VALID):
@@ -192,13 +207,15 @@ def wrong_name_problem(node: Node, tls: Tls, certificate: Certificate | None) ->
         names += sorted(certificate.addresses)
     entry = f"IP:{expected}" if is_ip_address(expected) else f"DNS:{expected}"
     reissue = f"reissue the certificate with {entry} in subjectAltName"
+    _first_label, _, domain = expected.lower().partition(".")
     if not names:
         hint = reissue
+    elif f"*.{domain}" in names and not is_ip_address(expected):
+        hint = f"{reissue}. A wildcard needs at least two labels after it, and matches no name with '_'"
     elif tls.server_name:
-        hint = f"set tls.server_name to a name that all nodes' certificates have, or {reissue}"
+        hint = f"{_SERVER_NAME_HINT}, or {reissue}"
     else:
-        hint = "list the node by a name in its certificate, or set tls.server_name to one that all nodes "
-        hint += f"share, or {reissue}"
+        hint = f"list the node by a name in its certificate, or {reissue}, or {_SERVER_NAME_HINT}"
     only_for = f", only for {join_few(names)}" if names else ""
     text = f"presents a certificate that is not valid for {expected}{only_for}."
     return _problem("tls-wrong-name", text, node, hint)
@@ -218,12 +235,14 @@ def _exception_chain(error: BaseException) -> list[BaseException]:
 
 def hung_up_problem(node: Node, ip: str, *, answered: bool) -> Problem:
     """Return the problem for a node that closed the connection. `answered` says if the node ever replied."""
-    hint = "check its log"
+    hint = f"check its log, and that of {_ANY_PROXY}"
     if not answered:
-        # The hint names two causes that cannot be told apart. Redis 6.2, Redis 7.0 and Valkey 9.1 close the
+        # The hint names causes that cannot be told apart. Redis 6.2, Redis 7.0 and Valkey 9.1 close the
         # connection without a reply when a client connects to the bus port, or to a TLS port without TLS.
+        # So does a proxy that cannot reach its server.
         hint = "if the server requires TLS and the topology lacks it, add 'tls: {ca: ca.pem}' with your CA's "
-        hint += "file. Otherwise check its log and the port number. A bus port closes client connections"
+        hint += f"file. Otherwise check its log, the port number, and {_ANY_PROXY}. "
+        hint += "A bus port closes client connections"
     return _problem("connection-lost", "closed the connection.", node, hint, ip)
 
 

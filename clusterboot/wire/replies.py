@@ -27,6 +27,10 @@ _MIN_HIDDEN_LENGTH = 4
 # Hints that are also used inside longer hints.
 AUTH_HINT = "check the password, and 'auth' in the topology (each node can have its own)"
 PROCESS_HINT = "check whether the process is stopped, stuck or overloaded"
+REQUIRE_LOGIN_HINT = (
+    "set requirepass and masterauth on the server. If it has an aclfile, that overrides requirepass, so make "
+    "'user default on >PASSWORD ~* &* +@all' the file's only line for default, and run ACL LOAD"
+)
 ENABLE_CLUSTER = (
     "set {} in its config file, and change nothing else in that file. Stop it with 'SHUTDOWN SAVE', which "
     "keeps its keys, and start it again. 'clusterboot status HOST:PORT' shows what else it needs"
@@ -53,7 +57,7 @@ _KNOWN_ERRORS = {
     "password-not-set": (
         r"ERR .*AUTH.* without any password|ERR Client sent AUTH, but no password is set",
         "{node} has no password, but one was given.",
-        "omit --ask-pass or this node's 'auth' in the topology, or set requirepass on the server",
+        f"{REQUIRE_LOGIN_HINT}. To use no password, omit --ask-pass or this node's 'auth' in the topology",
     ),
     "user-too-new": (
         r"ERR wrong number of arguments for 'auth'",
@@ -65,7 +69,7 @@ _KNOWN_ERRORS = {
         "{node} is in protected mode and answers only clients on its own host.",
         "on the node's own host, run 'CONFIG SET requirepass PASSWORD', and add 'auth' to the topology; or, "
         "only on a private network, run 'CONFIG SET protected-mode no' there. Make the same change in its "
-        "config file",
+        "config file. With an aclfile, keep the password with ACL SAVE",
     ),
     "max-clients": (
         r"ERR max number of clients",
@@ -110,6 +114,11 @@ _KNOWN_ERRORS = {
     "busy": (r"BUSY\b", "{node} is busy and accepts no other commands: {text}", "wait for it{or_kill}"),
 }
 _KILL_HINT = ", or run '{}' on it, which works if the script has not written anything"
+_GRANT_HINT = "run this as an administrator on each node that lacks the permission:"
+_OTHER_USER_HINT = (
+    "log in as a user that may do this: put its username and password under 'auth' in the topology (with "
+    "HOST:PORT, use --username)"
+)
 # This command line is shown below the hint for "auth-required", which ends in "at runtime:". The line is not
 # offered to scripts as a command to run, because it would overwrite an existing masterauth.
 _SET_MASTERAUTH = call_line(names=(), command='CONFIG SET masterauth "${REDIS_PASSWORD:?}"')
@@ -308,7 +317,7 @@ def permission_problem(node: str, refused: Sequence[Rejected], rules: Iterable[s
     user = refused[0].user
     message = f"{node} does not allow the user {user} to {' or to '.join(actions)}."
     rules_to_grant = rules or missing_rules(refused)
-    remedy = acl_remedy(user, rules_to_grant)
+    remedy = login_remedy(user, rules_to_grant)
     return node_problem("no-permission", message, node, **remedy)
 
 
@@ -330,8 +339,15 @@ def _without_repeats(words: Iterable[str]) -> list[str]:
 
 def acl_remedy(user: str, rules: Iterable[str]) -> Remedy:
     """Return the remedy that grants `rules` to a user."""
-    hint = "run this as an administrator on each node that lacks the permission:"
-    return {"hint": hint, "extra_lines": (setuser_line(user, list(rules)),)}
+    return {"hint": _GRANT_HINT, "extra_lines": (setuser_line(user, list(rules)),)}
+
+
+def login_remedy(user: str, rules: Iterable[str]) -> Remedy:
+    """Like `acl_remedy`, for the user that clusterboot logs in as."""
+    remedy = acl_remedy(user, rules)
+    if user == "default":  # applications share that user, so it may be restricted on purpose
+        remedy["hint"] = f"{_OTHER_USER_HINT}. Or, to allow it for all clients of default, {_GRANT_HINT}"
+    return remedy
 
 
 def loading_problem(node: str) -> Problem:

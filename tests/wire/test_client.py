@@ -11,6 +11,7 @@ import struct
 import threading
 import time
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
 
@@ -27,7 +28,12 @@ from clusterboot.wire import resolve
 from clusterboot.wire.ask import Pacing, now, poll_while
 from clusterboot.wire.client import Fleet
 from clusterboot.wire.connection import Connection, exchange
-from clusterboot.wire.failures import explain_failure, login_problem, wrong_name_problem
+from clusterboot.wire.failures import (
+    explain_failure,
+    hung_up_after_handshake_problem,
+    login_problem,
+    wrong_name_problem,
+)
 from clusterboot.wire.open_files import raise_nofile_limit
 from clusterboot.wire.outages import STALLS_AND_RESETS
 from clusterboot.wire.replies import Login, Rejected, Reply
@@ -101,7 +107,12 @@ def test_only_a_server_on_this_machine_can_be_spawned(host: str, kind: Kind) -> 
             "if the server requires TLS and the topology lacks it, add",
         ),
         # A node that has answered before has the right port.
-        (True, 1, "closed the connection.", "check its log"),
+        (
+            True,
+            1,
+            "closed the connection.",
+            "check its log, and that of any proxy or sidecar in front of the server",
+        ),
     ],
 )
 def test_a_node_that_closes_the_connection(stays: bool, answers: int, message: str, hint: str) -> None:
@@ -123,6 +134,17 @@ def test_a_node_that_closes_the_connection(stays: bool, answers: int, message: s
     assert (problem.code, problem.message) == ("connection-lost", f"a at {fake.address} {message}")
     assert (problem.hint or "").startswith(hint)
     assert (problem.hint == hint) == (answers > 0)
+    assert ("proxy or sidecar" in (problem.hint or "")) == stays
+
+
+@pytest.mark.parametrize("cert", [None, Path("client.pem")])
+def test_a_hang_up_after_the_handshake_may_come_from_a_proxy(cert: Path | None) -> None:
+    problem = hung_up_after_handshake_problem(node("a"), cert)
+    assert problem.code == "tls-client-certificate"
+    assert problem.advice.startswith("set tls.cert ")
+    assert problem.advice.endswith(
+        "if that is not the cause, check any proxy or sidecar in front of the server"
+    )
 
 
 def test_a_node_that_closes_idle_connections_is_asked_on_a_new_one(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -441,8 +463,8 @@ REISSUE = "reissue the certificate with IP:10.0.0.1 in subjectAltName"
         (
             Certificate(b"ca", hostnames=("redis-1", "*.redis.svc"), addresses=frozenset({"10.0.0.9"})),
             ", only for redis-1, *.redis.svc and 10.0.0.9.",
-            "list the node by a name in its certificate, or set tls.server_name to one that all nodes share, "
-            f"or {REISSUE}",
+            f"list the node by a name in its certificate, or {REISSUE}, or set tls.server_name to a name "
+            "that all nodes' certificates have (your clients must then expect that name too)",
         ),
         pytest.param(Certificate(b"ca", hostnames=("10.0.0.1",)), ".", REISSUE, id="an IP as common name"),
         pytest.param(None, ".", REISSUE, id="not read"),
@@ -452,6 +474,15 @@ def test_a_certificate_with_the_wrong_name_shows_its_names(certificate, ending, 
     problem = wrong_name_problem(node("a", host="10.0.0.1"), Tls(), certificate)
     assert problem.message == f"a presents a certificate that is not valid for 10.0.0.1{ending}"
     assert problem.hint == hint
+
+
+def test_a_wildcard_that_only_seems_to_match_is_explained() -> None:
+    certificate = Certificate(b"ca", hostnames=("*.cache",))
+    problem = wrong_name_problem(node("a", host="node-1.cache"), Tls(), certificate)
+    assert problem.hint == (
+        "reissue the certificate with DNS:node-1.cache in subjectAltName. A wildcard needs at least two "
+        "labels after it, and matches no name with '_'"
+    )
 
 
 @pytest.mark.parametrize(("accepts", "code"), [(False, "connect-timeout"), (True, "answers-slowly")])

@@ -202,7 +202,28 @@ def test_an_error_reply_is_cut_only_if_it_exceeds_the_limit(excess: str, ending:
 def test_a_missing_permission_names_the_user() -> None:
     problem = explain_reply(Rejected("NOPERM no permissions to run this command", "ann", "CLUSTER MEET"), "a")
     assert problem.message == "a does not allow the user ann to run CLUSTER MEET."
-    assert problem.advice.endswith('\nACL SETUSER ann "+cluster|meet"')
+    assert problem.advice == (
+        "run this as an administrator on each node that lacks the permission:\n"
+        'ACL SETUSER ann "+cluster|meet"'
+    )
+
+
+def test_another_login_is_offered_before_the_default_user_gets_more_permissions() -> None:
+    problem = explain_reply(Rejected("NOPERM no permissions to run this", "default", "CLUSTER MEET"), "a")
+    assert problem.advice == (
+        "log in as a user that may do this: put its username and password under 'auth' in the topology (with "
+        "HOST:PORT, use --username). Or, to allow it for all clients of default, run this as an "
+        'administrator on each node that lacks the permission:\nACL SETUSER default "+cluster|meet"'
+    )
+
+
+def test_the_hint_for_a_server_without_a_password_names_the_aclfile() -> None:
+    problem = explain_reply(Rejected("ERR AUTH <password> called without any password configured"), "a")
+    assert problem.hint == (
+        "set requirepass and masterauth on the server. If it has an aclfile, that overrides requirepass, so "
+        "make 'user default on >PASSWORD ~* &* +@all' the file's only line for default, and run ACL LOAD. To "
+        "use no password, omit --ask-pass or this node's 'auth' in the topology"
+    )
 
 
 def test_nodes_that_answer_late_not_at_all_or_while_they_load() -> None:

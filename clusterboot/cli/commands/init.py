@@ -36,7 +36,8 @@ _HINT_BY_CODE = {
     "auth-required": "add --password-env, --password-file or --ask-pass; if the default user is off, also "
     "--username",
     "no-password": "set it, or switch to another option: --password-env, --password-file or --ask-pass",
-    "connection-lost": "check the port: bus ports close connections, and so do TLS ports without --tls",
+    "connection-lost": "check the port: bus ports close connections, and so do TLS ports without --tls. Also "
+    "check any proxy or sidecar in front of the server",
     "not-redis": "check the host and port; add --tls if the server requires TLS",
     "tls-file": "check the path",
     "tls-not-spoken": "omit --tls, or use the server's tls-port",

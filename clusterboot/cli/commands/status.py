@@ -45,7 +45,7 @@ _HINTS = {
     "auth-required": "add --password-env NAME (the variable that holds the password) or --ask-pass; if the "
     "default user is off, also --username",
     "no-password": "export the variable and give its name without '$', or use --ask-pass",
-    "connection-lost": _PORT_HINT,
+    "connection-lost": f"{_PORT_HINT}. Also check any proxy or sidecar in front of the server",
     "not-redis": _PORT_HINT,
 }
 

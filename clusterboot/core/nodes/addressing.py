@@ -334,14 +334,27 @@ def _shared_address_refusals(nodes: Iterable[Node], views: Views) -> Iterator[Pr
         settings = [address.setting for address in addresses]
         first = addresses[0]
         address_kind = "bus address" if first.setting == ANNOUNCE_BUS_PORT else "address"
+        shared = f"the same {address_kind}, {Endpoint(first.hosts[0], first.port)}"
+        if any(_announces(views[name], first.setting) for name in names):
+            fact = f"announce {shared}"
+        else:
+            fact = f"announce no {address_kind}, so the cluster would give them {shared}"
         yield refusal(
             "announce-unusable",
-            f"{join_few(names)} announce the same {address_kind}, "
-            f"{Endpoint(first.hosts[0], first.port)}, but only one of them can be reached there.",
+            f"{join_few(names)} {fact}, but only one of them can be reached there.",
             node=names[0],
             peer=names[1],
             **_unique_address_remedy(sharers, settings, views),
         )
+
+
+def _announces(view: View, setting: str) -> bool:
+    """Whether a node has set its host, or else `setting`, the setting of an `_Address`."""
+    if setting == ANNOUNCE_HOSTNAME:
+        return True
+    # If CONFIG is refused, an address in the node's own line may be an announced one.
+    host = view.config.get(ANNOUNCE_IP, view.me.ip)
+    return bool(host) or view.config.get(setting_name(setting, view), "0") != "0"
 
 
 def _unique_address_remedy(nodes: Sequence[Node], settings: Sequence[str], views: Views) -> Remedy:

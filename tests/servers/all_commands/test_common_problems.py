@@ -22,6 +22,7 @@ from tests.conftest import need
 from tests.harness.certs import Pki
 from tests.harness.cli import run
 from tests.harness.ready import wait_ready
+from tests.harness.resp import Connection
 from tests.harness.servers import free_ports
 from tests.servers.all_commands.scene import FILE, Scene
 
@@ -166,6 +167,24 @@ def default_user_off(scene: Scene) -> None:
     scene.edit(auth={"username": "shop", **AUTH})
     run("up", FILE)
     run("call", FILE, "--", "ACL", "SETUSER", "default", "on")  # the final check logs in as that user
+
+
+@row("valkey91")
+def aclfile_overrides_requirepass(scene: Scene) -> None:
+    aclfile = Path("users.acl").resolve()
+    aclfile.write_text("user shop on >tea-time ~* &* +@all\n")
+    scene.start(3, "--aclfile", str(aclfile), password=PASSWORD)
+    scene.edit(auth=AUTH)
+    os.environ["ORDERS_PASSWORD"] = PASSWORD
+    scene.reports(5, "up", FILE)
+    scene.says("password-not-set", 0)
+    scene.advises("aclfile", "ACL LOAD")
+    [line] = re.findall(r"'(user default .*?)'", scene.first_step)
+    aclfile.write_text(f"{aclfile.read_text()}{line.replace('PASSWORD', PASSWORD)}\n")
+    for address in scene.names:
+        with Connection(address) as client:
+            assert client.call("ACL", "LOAD") == "OK"
+    run("up", FILE)
 
 
 @row("redis70")
