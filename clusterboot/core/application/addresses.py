@@ -203,7 +203,9 @@ def _meet_remedy(group: Sequence[Redirect]) -> Remedy:
         if bus_port != port + BUS_OFFSET:
             meet += f" {bus_port:d}"
         commands.append(call_line([suspect.correct_peer], meet))
-    hint = "a node lists itself at its former address until a peer sends it a MEET, so run:"
+    # In a dry run the node may still be alone. An early MEET would only make another node the first to send.
+    when = " after 'up'" if any(suspect.view.known_nodes == 1 for suspect in group) else ""
+    hint = f"a node lists itself at its former address until a peer sends it a MEET, so{when} run:"
     return Remedy(hint=hint, commands=tuple(commands))
 
 

@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from clusterboot.base.addresses import Endpoint
-from clusterboot.core.application.addresses import find_redirects
+from clusterboot.core.application.addresses import address_warnings, find_redirects
 from clusterboot.core.application.planned_addresses import views_after_meeting
 from clusterboot.topology import Tls
 from tests.core.application.clusters import configured
@@ -66,6 +66,14 @@ def test_only_a_node_that_receives_no_meet_keeps_its_former_address():
     assert given_out(fresh("a", own_ip="10.9.9.9"), "a", top=minimal) == {"10.0.0.1:7001", "10.9.9.9:7001"}
     assert given_out(fresh("a"), "a", top=minimal) == {"10.0.0.1:7001"}
     assert given_out(fresh(own_ip="10.9.9.9"), top=minimal) == {"10.0.0.1:7002"}
+
+
+def test_the_meet_that_corrects_a_former_address_must_wait_for_up():
+    minimal = THREE._replace(extra_meets=False)
+    views = configured(fresh("a", own_ip="10.9.9.9"), "cluster", a={"cluster_known_nodes": "1"})
+    redirects = find_redirects(minimal, views_after_meeting(minimal, views, STAR, {}))
+    [warning] = address_warnings(redirects, reachable=(), direct="abc")
+    assert warning.hint.endswith("so after 'up' run:")
 
 
 @pytest.mark.parametrize(
