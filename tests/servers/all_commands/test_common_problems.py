@@ -22,7 +22,6 @@ from tests.conftest import need
 from tests.harness.certs import Pki
 from tests.harness.cli import run
 from tests.harness.ready import wait_ready
-from tests.harness.resp import Connection
 from tests.harness.servers import free_ports
 from tests.servers.all_commands.scene import FILE, Scene
 
@@ -173,7 +172,7 @@ def default_user_off(scene: Scene) -> None:
 def aclfile_overrides_requirepass(scene: Scene) -> None:
     aclfile = Path("users.acl").resolve()
     aclfile.write_text("user shop on >tea-time ~* &* +@all\n")
-    scene.start(3, "--aclfile", str(aclfile), password=PASSWORD)
+    scene.start(3, "--aclfile", str(aclfile), "--requirepass", PASSWORD)
     scene.edit(auth=AUTH)
     os.environ["ORDERS_PASSWORD"] = PASSWORD
     scene.reports(5, "up", FILE)
@@ -181,9 +180,8 @@ def aclfile_overrides_requirepass(scene: Scene) -> None:
     scene.advises("aclfile", "ACL LOAD")
     [line] = re.findall(r"'(user default .*?)'", scene.first_step)
     aclfile.write_text(f"{aclfile.read_text()}{line.replace('PASSWORD', PASSWORD)}\n")
-    for address in scene.names:
-        with Connection(address) as client:
-            assert client.call("ACL", "LOAD") == "OK"
+    scene.on_all(scene.nodes.ok, "ACL", "LOAD")
+    scene.servers.password = PASSWORD
     run("up", FILE)
 
 
