@@ -27,6 +27,7 @@ from clusterboot.core.nodes.addressing import (
     needs_port_with_host,
     setting_name,
 )
+from clusterboot.core.nodes.borrowed import NODE_TIMEOUT, decode_mark
 from clusterboot.core.nodes.views import View, Views, group_pairs, to_int
 from clusterboot.errors import Problem, Remedy, warning
 from clusterboot.topology import Node, Topology
@@ -297,13 +298,19 @@ def _hostname_remedy(redirects: Sequence[Redirect]) -> Remedy:
     announce_lines = config_set_lines({node.name: {ANNOUNCE_HOSTNAME: node.host} for node in nodes})
     # Wait for gossip to spread the hostnames before switching to them. A node that does not know a peer's
     # hostname yet would give clients a question mark instead.
-    longest_timeout = max(redirect.view.node_timeout for redirect in redirects)
+    longest_timeout = max(_usual_node_timeout(redirect.view) for redirect in redirects)
     ping_interval_seconds = longest_timeout / 2  # a node pings each peer once per half timeout
     gossip_seconds = ping_interval_seconds + 2  # with a margin
     wait_line = f"sleep {gossip_seconds:.0f}"
     switch_line = call_line((), f"CONFIG SET {ENDPOINT_TYPE} hostname")  # on all nodes
     hint = f"make the nodes give out their hostnames, also in their config files. {fixed_name_advice} instead"
     return Remedy(hint=hint, commands=(*announce_lines, wait_line, switch_line))
+
+
+def _usual_node_timeout(view: View) -> float:
+    """Return a node's timeout in seconds. The last view of `up` may still have the lowered one."""
+    original = decode_mark(view.config) or {}
+    return to_int(original.get(NODE_TIMEOUT, "")) / 1000 or view.node_timeout
 
 
 def unusable_address_warning(group: Sequence[Redirect], fault: str, remedy: Remedy) -> Problem:

@@ -12,11 +12,14 @@ from clusterboot.core.application.addresses import (
     addresses_to_probe,
     find_redirects,
     former_addresses,
+    tls_address_warnings,
 )
 from clusterboot.core.application.certificates import expiry_warnings
+from clusterboot.core.nodes.borrowed import lowered_values
 from clusterboot.core.nodes.views import Views
 from clusterboot.topology import Announce
 from tests.core.application.clusters import SIX, configured, messages, six
+from tests.models.scripted import DEFAULT_SETTINGS
 from tests.models.world import build, node, topology
 
 LOCAL_B = topology("a", node("b", host="127.0.0.1"), *"cdef")
@@ -112,6 +115,14 @@ def test_deliberate_and_working_addresses_get_no_warning():
     assert check(configured(tunneled, b={"cluster-announce-ip": "10.0.0.1"})) == []
     assert find_redirects(topology("a"), build(topology("a"), "a:0-16383").views()) == []
     assert addresses_to_probe(find_redirects(SIX, six())) == set()
+
+
+@pytest.mark.parametrize("settings", [DEFAULT_SETTINGS, lowered_values(DEFAULT_SETTINGS, 337)])
+def test_hostnames_get_time_to_spread_at_the_usual_node_timeout(settings):
+    named = topology(*(node(name, host=f"{name}.test") for name in "abcdef"))
+    views = configured(six(), abcdef={**settings, "cluster-preferred-endpoint-type": "ip"})
+    [problem] = tls_address_warnings(find_redirects(named, views), {"b": Certificate(b"ca")})
+    assert problem.commands[-2] == "sleep 10"
 
 
 @pytest.mark.parametrize(
