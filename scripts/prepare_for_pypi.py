@@ -46,7 +46,7 @@ _PASSAGES = {
     "kubernetes": {"a clone of this repository": "a clone of {home}"},
     "own-machines": {"a clone, run:": "a clone of {home}, run:"},
     "testing": {
-        " URL is the [address of its repository](install.md).": "",
+        " URL is its [repository's address](install.md).": "",
         "'clusterboot[embedded] @ git+URL'": "'clusterboot[embedded]'",
         "'clusterboot @ git+URL'": "clusterboot",
     },

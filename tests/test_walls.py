@@ -314,5 +314,5 @@ def test_the_map_names_every_folder_and_only_files_that_exist() -> None:
     picture = text.split("```")[1]
     folders = {init.parent.name for init in ROOT.glob("*/**/__init__.py")}
     assert set(re.findall(r"^ *(\w+)/", picture, re.MULTILINE)) == folders
-    for name in re.findall(r"`([a-z]+/[a-z_./]+)", text):
+    for name in re.findall(r"`([a-z]+/[a-z0-9_./]+)", text):
         assert name.rstrip("/") in PATHS or (ROOT.parent / name).exists(), f"there is no {name}"
