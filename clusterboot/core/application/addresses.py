@@ -262,11 +262,12 @@ def _setting_for_host(view: View, host: str) -> str:
 
 
 def tls_address_warnings(
-    redirects: Sequence[Redirect], verified: Mapping[str, Certificate]
+    redirects: Sequence[Redirect], verified: Mapping[str, Certificate], resolved: Mapping[str, Sequence[str]]
 ) -> Iterator[Problem]:
     """Yield the warnings for clients that use TLS.
 
     `verified` maps nodes to their certificates. It is empty unless clients check the names in a certificate.
+    `resolved` has all IP addresses of each node's host.
     """
     if plaintext_redirects := [redirect for redirect in redirects if redirect.is_plaintext]:
         hint = "upgrade to Redis 7.2 or later, or turn on tls-cluster ('clusterboot explain security/tls')"
@@ -277,7 +278,7 @@ def tls_address_warnings(
         if certificate is None:
             continue
         host = redirect.address.host
-        ip_instead_of_name = host == redirect.view.ip and host != redirect.node.host
+        ip_instead_of_name = host in resolved[redirect.node.name] and host != redirect.node.host
         if ip_instead_of_name and host not in certificate.addresses:
             uncovered.append(redirect)
     if uncovered:

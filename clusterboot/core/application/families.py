@@ -18,7 +18,7 @@ from clusterboot.errors import Problem, warning
 def cluster_family(views: Views) -> Family:
     """Return the family by which most members are known.
 
-    Nodes that have not met yet use IPv6 only if all of them were reached that way.
+    Nodes that have not met yet use IPv6 only if all of them were reached that way, and none announces IPv4.
     """
     lines = (line for line in views.lines if not line.myself and not line.handshake)
     members = {(line.id, family_of(line.ip)) for line in lines if is_ip_address(line.ip)}
@@ -26,7 +26,10 @@ def cluster_family(views: Views) -> Family:
         families = [family for _id, family in members]
         uses_ipv6 = families.count("IPv6") > families.count("IPv4")
     else:
-        uses_ipv6 = all(family_of(view.ip) == "IPv6" for view in views.values())
+        ips = [view.ip for view in views.values()]
+        announced = (view.config.get(ANNOUNCE_IP, "") for view in views.values())
+        ips += filter(is_ip_address, announced)
+        uses_ipv6 = all(family_of(ip) == "IPv6" for ip in ips)
     return "IPv6" if uses_ipv6 else "IPv4"
 
 

@@ -70,7 +70,8 @@ async def _address_warnings(
         redirects = addresses.find_redirects(topology, again.views)
     tls_warnings: list[Problem] = []
     if topology.tls:
-        tls_warnings += addresses.tls_address_warnings(redirects, _verified(topology, chains))
+        resolved = {redirect.node.name: fleet.addresses(redirect.node.name) for redirect in redirects}
+        tls_warnings += addresses.tls_address_warnings(redirects, _verified(topology, chains), resolved)
         # `tls_address_warnings` has covered the redirects to plaintext ports.
         redirects = [redirect for redirect in redirects if not redirect.is_plaintext]
     else:

@@ -121,8 +121,18 @@ def test_deliberate_and_working_addresses_get_no_warning():
 def test_hostnames_get_time_to_spread_at_the_usual_node_timeout(settings):
     named = topology(*(node(name, host=f"{name}.test") for name in "abcdef"))
     views = configured(six(), abcdef={**settings, "cluster-preferred-endpoint-type": "ip"})
-    [problem] = tls_address_warnings(find_redirects(named, views), {"b": Certificate(b"ca")})
+    [problem] = tls_address_warnings(
+        find_redirects(named, views), {"b": Certificate(b"ca")}, {"b": ["10.0.0.1"]}
+    )
     assert problem.commands[-2] == "sleep 10"
+
+
+@pytest.mark.parametrize(("resolved", "count"), [(["fd00::1", "10.0.0.1"], 1), (["fd00::1"], 0)])
+def test_a_certificate_must_cover_whichever_address_of_the_name_clients_get(resolved, count):
+    named = topology(*(node(name, host=f"{name}.test") for name in "abcdef"))
+    views = six().with_views({"b": replace(six()["b"], ip="fd00::1")})
+    problems = tls_address_warnings(find_redirects(named, views), {"b": Certificate(b"ca")}, {"b": resolved})
+    assert len(list(problems)) == count
 
 
 @pytest.mark.parametrize(
