@@ -55,10 +55,11 @@ async def find_members(
     for node in to_query:
         fleet.add(node)
     look = await look_at(fleet, [node.name for node in to_query], until=until)
-    away_ips = {node.name: fleet.ip(node.name) for node in to_query if node.name in look.away}
+    all_away = frozenset(away).union(look.away)
+    # Members list a node by its IP address, so an entry with a hostname needs that in every look.
+    away_ips = {name: fleet.ip(name) for name in all_away}
     leaving = find_leaving(listed, views, retiring=look.views, addresses=away_ips, away=look.away, gone=gone)
     extended = leaving.extend(listed)
-    all_away = frozenset(away).union(look.away)
     members = Members(listed=listed, topology=extended, leaving=leaving, away=all_away)
     retiring_views = look.views.only(extended.leaving)
     return members, views.with_views(retiring_views)

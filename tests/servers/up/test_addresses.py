@@ -113,6 +113,31 @@ def test_a_node_joins_by_the_address_family_of_the_members(start: Start, members
     assert listed_ips(three) == {members}
 
 
+def test_fresh_nodes_meet_by_ipv4_if_one_announces_it(start: Start) -> None:
+    three = dual_stack(start, 3)
+    three.ok(0, "CONFIG", "SET", "cluster-announce-ip", "127.0.0.1")
+    file = three.file(nodes=[f"cache.test:{port}" for port in three.ports])
+    run(json.dumps({"cache.test": ["::1", "127.0.0.1"]}), "up", file, module="tests.harness.host_names")
+    assert listed_ips(three) == {"127.0.0.1"}
+
+
+def test_a_dead_node_can_retire_by_its_hostname(start: Start) -> None:
+    four = start(4, node_timeout=2000)
+    four.up(four.file(primaries=3))
+    dead_id = four.id(3)
+    four.shut_down(3)
+
+    def its_flags() -> list[list[str]]:
+        lines = [line for index in range(3) for line in four.ok(index, "CLUSTER", "NODES").splitlines()]
+        return [line.split()[2].split(",") for line in lines if line.startswith(dead_id)]
+
+    four.until(lambda: all("fail" in flags for flags in its_flags()), "the others have flagged it")
+    file = four.file(nodes=four.addresses[:3], retire=[f"cache.test:{four.ports[3]}"])
+    hosts = json.dumps({"cache.test": ["127.0.0.1"]})
+    run(hosts, "up", file, "--rebalance", module="tests.harness.host_names")
+    assert its_flags() == []
+
+
 def test_a_mix_of_address_families_gets_a_warning_whose_hint_works(start: Start) -> None:
     three = dual_stack(start, 3)
     three.up(three.file(nodes=three.addresses[:2]))
