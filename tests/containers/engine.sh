@@ -134,9 +134,9 @@ RUN mkdir -p /usr/local/bin && ln -s /bin/true /usr/local/bin/micromamba
 END
 fi
 
-# systemd would run the health checks, and 'podman wait' of newer versions needs them.
+# systemd would run the health checks, and 'podman wait' of newer versions needs them. A check may fail at first.
 while sleep 2; do
-    podman ps --quiet --filter health=starting | xargs -r -n 1 podman healthcheck run
+    podman ps --quiet --filter health=starting | xargs -r -n 1 podman healthcheck run || true
 done >/dev/null 2>&1 &
 
 alone "$@"
