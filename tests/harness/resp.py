@@ -99,7 +99,10 @@ class Connection:
 
     def call_all(self, commands: Sequence[Sequence[object]]) -> list[Any]:
         """Send several commands in one go and return their replies."""
-        self.socket.sendall(b"".join(packed(*command) for command in commands))
+        unsent = memoryview(b"".join(packed(*command) for command in commands))
+        # The timeout of `sendall` is for all bytes together, which a busy server may not read in time.
+        while unsent:
+            unsent = unsent[self.socket.send(unsent) :]
         return [self.read() for _ in commands]
 
 
