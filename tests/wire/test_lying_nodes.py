@@ -186,6 +186,9 @@ def _judge(lines: list[str], cluster: dict[str, str], info: dict[str, str]) -> N
             self.peer_cache: dict[Any, Any] = {}
             self.distance = 0.0
 
+        def addresses(self, name: str) -> list[str]:
+            return [self.ip(name)]
+
         def ip(self, name: str) -> str:
             return "127.0.0.1"
 
