@@ -28,6 +28,8 @@ def setting_problems(replica: View, primary: View, views: Views, evidence: Evide
     right_port = peer_port(primary, tls=uses_tls)
     wrong_port = peer_port(primary, tls=not uses_tls)
     dials_wrong_port = dialed_port == wrong_port and dialed_port != right_port
+    if dials_wrong_port and _has_not_heard_of_port(replica, primary, dialed_port):
+        return
     # A replica dials port 0 if it wants the plaintext port of a primary that has only a TLS port.
     dials_absent_plaintext_port = primary_has_tls_port and dialed_port == 0
     port_is_stale = dials_wrong_port or (uses_tls and dials_absent_plaintext_port)
@@ -61,6 +63,14 @@ def setting_problems(replica: View, primary: View, views: Views, evidence: Evide
         return
     message = f"{name} is not in sync with {primary.name}. {detail}."
     yield not_ready("replica-out-of-sync", message, name, primary.name, **remedy, lasting=Lasting.UNTIL_FIXED)
+
+
+def _has_not_heard_of_port(replica: View, primary: View, dialed_port: int) -> bool:
+    """Whether a replica still lists a port that its primary no longer announces. The next ping ends that."""
+    if syncs_by_tls_cluster(replica) or syncs_by_tls_cluster(primary):
+        return False  # before Redis 7.2, a node and its peers may list different ports in any case
+    line = replica.line_for(primary.id)
+    return line is not None and line.port == dialed_port and line.port != primary.me.port
 
 
 def _restart_remedy(name: str, edit: str, views: Views, evidence: Evidence) -> Remedy:

@@ -273,6 +273,18 @@ def test_a_replica_may_dial_the_port_for_the_other_protocol(tls: str, dialled: s
     assert (f"tls-replication was changed to {tls}" in problem.message) == named
 
 
+def test_a_replica_that_has_yet_to_hear_of_a_corrected_port_is_not_told_to_restart() -> None:
+    nodes = views(2)
+    valkey = {"valkey_version": "8.1.1"}
+    nodes["a"] = replace(
+        nodes["a"], info={"role": "master", "tcp_port": "6379", **valkey}, config={"tls-port": "6380"}
+    )
+    lines = tuple(line if line.myself else line._replace(port=6380) for line in nodes["b"].peers)
+    nodes["b"] = replace(nodes["b"], peers=lines, config={"tls-replication": "no"})
+    problem = behind(nodes, {**valkey, "master_port": "6380"}, Evidence())
+    assert "no sync is in progress" in problem.message
+
+
 @pytest.mark.parametrize(
     ("gone", "follows_it", "named"), [(True, False, True), (False, False, False), (True, True, False)]
 )
