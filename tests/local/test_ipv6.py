@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import os
 import socket
 import stat
 from collections.abc import Iterator
@@ -20,7 +21,9 @@ from tests.harness.cli import run
 from tests.harness.resp import call
 from tests.harness.servers import binary, free, free_ports, ports_in_a_row
 
-pytestmark = pytest.mark.skipif(not free("::1", 0), reason="this machine has no IPv6 loopback")
+# In CI, these tests fail instead of being skipped.
+_MAY_SKIP = os.environ.get("CLUSTERBOOT_REQUIRE_SERVERS") != "1"
+pytestmark = pytest.mark.skipif(_MAY_SKIP and not free("::1", 0), reason="this machine has no IPv6 loopback")
 
 REDIS_62 = Binary("server", "Redis", "6.2.0")
 BOTH = "127.0.0.1 -::1"

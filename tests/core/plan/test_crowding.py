@@ -100,7 +100,7 @@ def test_plan_warns_too(tmp_path):
 
 
 class Cluster:
-    """A cluster that `up` has formed, on hosts with so many nodes each."""
+    """A cluster that `up` has formed. `sizes` has the number of nodes on each host."""
 
     def __init__(self, sizes, primaries, *, spread=True):
         self.world = World()
